@@ -65,6 +65,10 @@ pub trait Edit: Blocks + Send {
     /// `Corrupt` for a block that no bitmap describes or that is not in use.
     fn free_meta(&mut self, addr: BlockAddr) -> impl Future<Output = Result<(), FsError>> + Send;
 
+    /// Records that the transaction changes the entry `name` of `dir`.
+    #[doc(hidden)]
+    fn note_entry_change(&mut self, _dir: InodeNo, _name: &[u8]) {}
+
     /// The timestamp of this transaction.
     fn now(&self) -> Timestamp;
 }

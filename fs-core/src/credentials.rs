@@ -13,4 +13,12 @@ pub trait CallerCredentials: std::fmt::Debug + Send + Sync {
     fn may_move(&self, _directory: InodeNo, _name: &[u8], _inode: InodeNo) -> bool {
         true
     }
+    /// The process's user.
+    fn uid(&self) -> Option<u32> {
+        None
+    }
+    /// The only inode number for which `may_move` is true, if there is such a restriction.
+    fn cached_target(&self, _directory: InodeNo, _name: &[u8]) -> Option<u64> {
+        None
+    }
 }

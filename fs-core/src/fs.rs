@@ -10,7 +10,7 @@ use std::sync::atomic::Ordering;
 
 use block::device::BlockDevice;
 use futures_util::FutureExt;
-use futures_util::future::{Either, select};
+use futures_util::future::{Either, join, select};
 use tokio::sync::watch;
 
 use crate::env::Env;
@@ -43,6 +43,7 @@ mod memory;
 mod orphans;
 mod quotas;
 mod scrub;
+mod shipping;
 mod space;
 mod stats;
 mod sync;
@@ -65,6 +66,7 @@ pub struct Fs {
     background_running: tokio::sync::Mutex<()>,
     /// Ends [`Fs::share`].
     stop_demoting: tokio::sync::Notify,
+    shipping: shipping::Shipping,
 }
 
 impl Fs {
@@ -96,6 +98,7 @@ impl Fs {
                 stopped: watch::Sender::new(false),
                 background_running: tokio::sync::Mutex::default(),
                 stop_demoting: tokio::sync::Notify::new(),
+                shipping: shipping::Shipping::default(),
             }))
         })
     }
@@ -105,14 +108,14 @@ impl Fs {
         self.volume.glocks.is_shared()
     }
 
-    /// Serves the demote requests of peers until the volume is unmounted. The host spawns it once, if the volume is
-    /// shared.
+    /// Serves the demote requests and calls of peers until the volume is unmounted. The host spawns it once, if the
+    /// volume is shared.
     pub fn share(self: Arc<Self>) -> Pin<Box<dyn Future<Output = ()> + Send>> {
         boxed(move || async move {
             let share = async {
                 let serve = pin!(demote::serve(&self.volume, self.stop_demoting.notified()));
-                let resume = pin!(node_glock::reacquire(&self.volume));
-                if let Either::Right(((), serve)) = select(serve, resume).await {
+                let others = pin!(join(node_glock::reacquire(&self.volume), self.serve_calls()));
+                if let Either::Right((_, serve)) = select(serve, others).await {
                     serve.await;
                 }
             };
@@ -229,6 +232,9 @@ impl Fs {
     pub fn lookup<'a>(&'a self, parent: InodeNo, name: &'a [u8]) -> OpFuture<'a, Attr> {
         boxed(move || async move {
             self.throttle().await;
+            if let Some(shipped) = self.try_shipping(parent, || self.ship_lookup(parent, name)).await {
+                return self.checked_reference(shipped).await;
+            }
             self.checked_reference(ops::lookup::lookup(&self.volume, parent, name).await).await
         })
     }
@@ -247,7 +253,12 @@ impl Fs {
     /// # Errors
     /// As [`ops::attrs::getattr`].
     pub fn getattr(&self, ino: InodeNo) -> OpFuture<'_, Attr> {
-        boxed(move || async move { self.checked(ops::attrs::getattr(&self.volume, ino).await).await })
+        boxed(move || async move {
+            if let Some(shipped) = self.try_shipping(ino, || self.ship_getattr(ino)).await {
+                return self.checked(shipped).await;
+            }
+            self.checked(ops::attrs::getattr(&self.volume, ino).await).await
+        })
     }
 
     /// # Errors
@@ -274,6 +285,12 @@ impl Fs {
         new: New<'_>,
     ) -> Result<Attr, FsError> {
         self.throttle().await;
+        if matches!(new, New::Node { kind: FileKind::Regular, .. })
+            && let Some(shipped) =
+                self.try_shipping(parent, || self.ship_create(parent, name, permissions, caller)).await
+        {
+            return self.checked_reference(shipped).await;
+        }
         let result =
             self.with_space_retry(|| ops::create::create(&self.volume, parent, name, permissions, caller, new)).await;
         self.checked_reference(result).await
@@ -294,6 +311,10 @@ impl Fs {
     ) -> OpFuture<'a, (Attr, bool)> {
         boxed(move || async move {
             self.throttle().await;
+            match self.try_shipping(parent, || self.ship_create(parent, name, mode & 0o7777, caller)).await {
+                None | Some(Err(FsError::Exists)) => {}
+                Some(shipped) => return Ok((self.checked_reference(shipped).await?, true)),
+            }
             let create = || ops::create::create_or_lookup(&self.volume, parent, name, mode & 0o7777, caller);
             let (attr, is_new) = match self.with_space_retry(create).await {
                 Ok(found) => found,
@@ -368,7 +389,12 @@ impl Fs {
     /// # Errors
     /// As [`ops::unlink::unlink`].
     pub fn unlink<'a>(&'a self, parent: InodeNo, name: &'a [u8]) -> OpFuture<'a, ()> {
-        boxed(move || async move { self.run_change(|| ops::unlink::unlink(&self.volume, parent, name)).await })
+        boxed(move || async move {
+            if let Some(shipped) = self.try_shipping(parent, || self.ship_unlink(parent, name)).await {
+                return self.checked(shipped).await;
+            }
+            self.run_change(|| ops::unlink::unlink(&self.volume, parent, name)).await
+        })
     }
 
     /// # Errors
@@ -391,6 +417,9 @@ impl Fs {
         boxed(move || async move {
             let from = EntryLocation { dir: parent, name };
             let to = EntryLocation { dir: new_parent, name: new_name };
+            if let Some(shipped) = self.try_shipping(new_parent, || self.ship_rename(from, to, mode, caller)).await {
+                return self.checked(shipped).await;
+            }
             let result = self.with_space_retry(|| ops::rename::rename(&self.volume, from, to, mode, caller)).await;
             self.checked(result).await
         })
@@ -458,6 +487,10 @@ impl Fs {
         boxed(move || async move {
             if flags.from_cache {
                 return Ok(self.write_back(ino, offset_bytes, data, flags).await?.len);
+            }
+            let ship = || self.ship_write(ino, (offset_bytes, &data), flags, caller);
+            if let Some(shipped) = self.try_shipping(ino, ship).await {
+                return self.checked(shipped).await;
             }
             let write = || ops::data::write(&self.volume, ino, offset_bytes, &data, flags, caller);
             Ok(self.run_change(write).await?.len)
@@ -545,7 +578,13 @@ impl Fs {
         after: u64,
         emit: &'a mut (dyn FnMut(&DirEntry) -> bool + Send),
     ) -> OpFuture<'a, ()> {
-        boxed(move || async move { self.checked(ops::readdir::readdir(&self.volume, ino, after, emit).await).await })
+        boxed(move || async move {
+            let listed = match self.ship_readdir(ino, after, &mut |entry, _| emit(entry)).await {
+                Ok(Some(after)) => ops::readdir::readdir(&self.volume, ino, after, emit).await,
+                shipped => shipped.map(drop),
+            };
+            self.checked(listed).await
+        })
     }
 
     /// As [`Fs::readdir`], with attributes. Each entry that `emit` accepts gains one reference, except `.` and `..`.
@@ -593,7 +632,10 @@ impl Fs {
                 has_emitted |= is_taken;
                 is_taken
             };
-            let listed = ops::readdir::readdirplus_or_names(&self.volume, ino, after, &mut emit).await;
+            let listed = match self.ship_readdir(ino, after, &mut |entry, dir| emit(entry, dir, false)).await {
+                Ok(Some(after)) => ops::readdir::readdirplus_or_names(&self.volume, ino, after, &mut emit).await,
+                shipped => shipped.map(drop),
+            };
             self.checked_listing(listed, has_emitted).await
         })
     }

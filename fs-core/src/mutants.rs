@@ -118,6 +118,28 @@ mutant::declare! {
         /// A mount replays a dirty journal without checking that no peer holds its glock.
         JournalGlockNotChecked,
     }
+
+    /// Faults of shipped operations.
+    SHIPPING {
+        /// The server replies to a change before its commit.
+        ShippedChangeBeforeCommit,
+        /// The server replies to a lookup before the entry's commit.
+        ShippedLookupBeforeCommit,
+        /// A demotion writes a shipped change in place, without its receipt.
+        ShippedChangeInPlace,
+        /// The server leaves its kernel's caches as they are.
+        ShippedChangeKeepsCache,
+        /// The requester's kernel may cache the result of a shipped lookup.
+        ShippedLookupCached,
+        /// A shipped lookup references an inode without its iopen glock.
+        ShippedLookupWithoutIopen,
+        /// The server applies a change after its session has ended.
+        LateCallExecuted,
+        /// A requester repeats each change that has had no reply.
+        ReceiptIgnored,
+        /// A requester reads the receipts of a journal whose glock is not free.
+        ReceiptReadBeforeReplay,
+    }
 }
 
 thread_local! {

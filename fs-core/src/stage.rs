@@ -14,14 +14,18 @@ use crate::alloc::rgrps::{BitRun, GroupLock};
 use crate::alloc::runs::Runs;
 use crate::blocks::{BlockImage, Blocks, Edit};
 use crate::cache::CacheView;
+use crate::dir::Link;
 use crate::error::{CorruptKind, FsError};
 use crate::format::block_size::BlockSize;
 use crate::format::log::StatfsDelta;
 use crate::format::meta::{self, BlockKind};
+use crate::format::receipt::{Outcome, Receipt};
 use crate::format::rgrp::BlockState;
+use crate::glock::served::{self, ServedChange};
 use crate::glock::service::{Kind, Name};
 use crate::glock::{GlockGuard, restart};
 use crate::journal::change::{Change, ChangedBlock, DataBlock, LogClass};
+use crate::journal::receipts::EntryHash;
 use crate::quota::charge::{self, InodeCharge, Postings};
 use crate::quota::reservation::QuotaReservation;
 use crate::quota::{QuotaId, QuotaRecord};
@@ -63,6 +67,10 @@ pub struct Stage<'v> {
     /// See [`Stage::take_first`].
     new_blocks: Range<u64>,
     new_taken: u32,
+    /// The directory entries and extended attributes that change.
+    entries: Vec<EntryHash>,
+    /// The peer's change that this transaction completes.
+    served: Option<(Arc<ServedChange>, Outcome)>,
 }
 
 impl<'v> Stage<'v> {
@@ -92,6 +100,8 @@ impl<'v> Stage<'v> {
             quota_lock: None,
             new_blocks: 0..0,
             new_taken: 0,
+            entries: Vec::new(),
+            served: None,
         }
     }
 
@@ -101,6 +111,18 @@ impl<'v> Stage<'v> {
     pub const fn on_behalf_of(mut self, caller: Caller) -> Self {
         self.limited = caller.uid != 0;
         self
+    }
+
+    /// Marks this as the transaction that completes the operation. For a peer's change, it then gets the receipt.
+    pub(crate) fn completing(mut self, inode: Option<&Link>) -> Self {
+        let outcome = inode.map(|link| Outcome { ino: link.ino.get(), formal: link.formal });
+        self.served = served::current().map(|change| (change, outcome.unwrap_or_default()));
+        self
+    }
+
+    /// Records that the transaction changes extended attributes of `ino`.
+    pub(crate) fn note_attribute_change(&mut self, ino: InodeNo) {
+        self.entries.push(EntryHash::of_attributes(ino));
     }
 
     /// Exempts the transaction from all quota limits, for internal changes that must not fail.
@@ -467,6 +489,9 @@ impl<'v> Stage<'v> {
 
     /// The last step of [`Stage::commit`]: reserves journal space, and applies the staged changes and `charge`.
     pub(crate) async fn apply(&mut self, charge: Option<QuotaReservation<'v>>) -> Result<u64, FsError> {
+        if let Some((served, outcome)) = &self.served {
+            served.approve(&self.volume.glocks, *outcome)?;
+        }
         crate::interrupt::mark_uninterruptible();
         if self.has_locked_awaited {
             restart::clear();
@@ -486,7 +511,12 @@ impl<'v> Stage<'v> {
         self.check_glocks(&change);
         #[cfg(debug_assertions)]
         let change = self.commit_quota_separately(change).await?;
-        let number = self.volume.journal.commit(change).await?;
+        let receipt = self.served.as_ref().map(|(served, outcome)| Receipt { id: served.id, outcome: *outcome });
+        let number = self.volume.journal.commit_with_receipt(change, receipt).await?;
+        if let Some((served, _)) = &self.served {
+            served.transaction.set(number).ok();
+        }
+        self.entries.iter().for_each(|entry| self.volume.journal.note_entry_change(*entry, number));
         if let Some(reservation) = charge {
             reservation.mark_applied();
         }
@@ -597,6 +627,12 @@ impl Blocks for Stage<'_> {
 }
 
 impl Edit for Stage<'_> {
+    fn note_entry_change(&mut self, dir: InodeNo, name: &[u8]) {
+        if self.volume.glocks.is_shared() {
+            self.entries.push(EntryHash::of(dir, name));
+        }
+    }
+
     async fn edit(&mut self, addr: BlockAddr, kind: BlockKind) -> Result<&mut [u8], FsError> {
         if !self.blocks.contains_key(&addr) {
             let image = self.committed().meta(addr, kind).await?;

@@ -125,6 +125,7 @@ pub struct Lockspace {
     backup: recovery::backup::Backup,
     reclaim: Option<recovery::reclaim::LockReclaim>,
     payloads: lvb::payload::Payloads,
+    serves_calls: bool,
     outputs: VecDeque<Output>,
 }
 
@@ -154,6 +155,7 @@ impl Lockspace {
             backup: recovery::backup::Backup::default(),
             reclaim: None,
             payloads: lvb::payload::Payloads::default(),
+            serves_calls: false,
             outputs: VecDeque::new(),
         }
     }

@@ -9,7 +9,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use super::lvb::payload::PAYLOADS;
-use super::recovery::footprint::EXTENSIONS;
+use super::recovery::footprint::{CALLS, EXTENSIONS};
 use super::{EpochRecord, Fault, GlimpseQuery, Lockspace, Output, Phase};
 use crate::name::{Epoch, NodeId, ResourceName};
 use crate::placement::bucket_of;
@@ -30,6 +30,7 @@ pub(super) struct PeerStream {
     pub(super) reported: Epoch,
     pub(super) has_extensions: bool,
     pub(super) takes_payloads: bool,
+    pub(super) serves_calls: bool,
     /// This node has refused to return a lock of the peer's predecessor.
     pub(super) is_reclaim_refused: bool,
     /// The names that it masters and of which this node is the backup node.
@@ -50,6 +51,7 @@ impl PeerStream {
             reported: Epoch(0),
             has_extensions: false,
             takes_payloads: false,
+            serves_calls: false,
             is_reclaim_refused: false,
             backup: BTreeSet::new(),
             is_backed_up: false,
@@ -344,6 +346,7 @@ impl Lockspace {
             // Reserved names announce optional features. Releases without the feature ignore them.
             Message::Registered { name: EXTENSIONS } => self.with_peer(from, |peer| peer.has_extensions = true),
             Message::Registered { name: PAYLOADS } => self.with_peer(from, |peer| peer.takes_payloads = true),
+            Message::Registered { name: CALLS } => self.with_peer(from, |peer| peer.serves_calls = true),
             Message::Registered { name } => self.on_registered(name),
             // The migration of a mastership (`migration.rs`).
             Message::Offer { name, locks } => self.on_offer(from, name, locks),

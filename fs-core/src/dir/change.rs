@@ -23,6 +23,7 @@ use crate::format::meta::BlockKind;
 /// `NameTooLong`, `Invalid` for an invalid name, `TooManyLinks`, `NoSpace`, `Corrupt`, and as [`Edit::edit`].
 pub async fn insert(edit: &mut impl Edit, dir: &mut Dinode, name: &[u8], link: Link) -> Result<(), FsError> {
     check_name(name)?;
+    edit.note_entry_change(dir.ino, name);
     let entries = dir.entries.checked_add(1).ok_or(FsError::TooManyLinks)?;
     let target = link.named(name, dirent::hash(name));
     if dir.is_hashed() || !insert_stuffed(edit, dir, target).await? {
@@ -38,6 +39,7 @@ pub async fn insert(edit: &mut impl Edit, dir: &mut Dinode, name: &[u8], link: L
 /// `NotFound`, `Corrupt`, and as [`Edit::edit`].
 pub async fn remove(edit: &mut impl Edit, dir: &mut Dinode, name: &[u8]) -> Result<Link, FsError> {
     let location = locate(edit, dir, name).await?.ok_or(FsError::NotFound)?;
+    edit.note_entry_change(dir.ino, name);
     let corruption = CorruptKind::DirectoryEntries { entries: dir.entries }.at(dir.ino.addr());
     let entries = dir.entries.checked_sub(1).ok_or(corruption)?;
     let now = edit.now();
@@ -58,6 +60,7 @@ pub async fn remove(edit: &mut impl Edit, dir: &mut Dinode, name: &[u8]) -> Resu
 /// `NotFound`, `Corrupt`, and as [`Edit::edit`].
 pub async fn replace(edit: &mut impl Edit, dir: &Dinode, name: &[u8], link: Link) -> Result<Link, FsError> {
     let location = locate(edit, dir, name).await?.ok_or(FsError::NotFound)?;
+    edit.note_entry_change(dir.ino, name);
     let block = edit.edit(location.addr, location.kind()).await?;
     let area = area::part_mut(block, location.area_offset());
     dirent::set_target(area, location.hit.offset, link.ino, link.formal, link.kind);

@@ -25,6 +25,7 @@ pub mod log;
 pub mod marker;
 pub mod meta;
 pub(crate) mod orphan_groups;
+pub(crate) mod receipt;
 pub mod repair_state;
 pub mod rgrp;
 pub mod superblock;

@@ -20,7 +20,12 @@ impl Fs {
     /// As [`Fs::resolve`], with the type and the formal number of each inode.
     #[doc(hidden)]
     pub fn links<'a>(&'a self, dir: InodeNo, names: &'a [&'a [u8]]) -> OpFuture<'a, Vec<Option<crate::dir::Link>>> {
-        Box::pin(async move { self.checked(ops::lookup::links(&self.volume, dir, names).await).await })
+        Box::pin(async move {
+            if let Some(shipped) = self.try_shipping(dir, || self.ship_links(dir, names)).await {
+                return self.checked(shipped).await;
+            }
+            self.checked(ops::lookup::links(&self.volume, dir, names).await).await
+        })
     }
 
     /// Until the result is dropped, the minimum hold time of the inode's glock treats this node as busy with it.

@@ -42,8 +42,12 @@ impl Fs {
         boxed(move || self.volume.journal.sync())
     }
 
-    /// Makes the peers' changes of `ino` durable by taking its glock: a peer writes back before it demotes.
+    /// Makes the peers' changes of `ino` durable with a call, or by taking its glock: a peer writes back before it
+    /// demotes.
     pub(super) async fn sync_peers(&self, ino: InodeNo) -> Result<(), FsError> {
+        if let Some(shipped) = self.try_shipping(ino, || self.ship_sync(ino)).await {
+            return shipped;
+        }
         let lock = Name::inode(ino);
         if self.is_shared() && !self.volume.glocks.has(lock, Mode::Shared) && !mutant!(FsyncWithoutGlock) {
             drop(self.volume.glocks.lock(lock, Mode::Shared).await?);

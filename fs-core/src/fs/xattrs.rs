@@ -11,7 +11,12 @@ impl Fs {
     /// # Errors
     /// As [`ops::xattrs::getxattr`].
     pub fn getxattr<'a>(&'a self, ino: InodeNo, name: &'a [u8]) -> OpFuture<'a, Vec<u8>> {
-        boxed(move || async move { self.checked(ops::xattrs::getxattr(&self.volume, ino, name).await).await })
+        boxed(move || async move {
+            if let Some(shipped) = self.try_shipping(ino, || self.ship_getxattr(ino, name)).await {
+                return self.checked(shipped).await;
+            }
+            self.checked(ops::xattrs::getxattr(&self.volume, ino, name).await).await
+        })
     }
 
     /// The attribute names that the caller may see, each terminated by a NUL.

@@ -55,6 +55,15 @@ struct HoldTurn {
     offsets: HashSet<u64>,
 }
 
+/// The use that this node's programs have made of an exclusive grant.
+pub(crate) struct TurnSummary {
+    pub(super) began: Duration,
+    /// Including the demotion.
+    pub(super) length: Duration,
+    pub(super) worked_at: Duration,
+    pub(super) changes: u32,
+}
+
 #[derive(Debug, Default)]
 struct HoldHistory {
     /// Moving average of the time that a demotion from exclusive mode takes.
@@ -228,6 +237,14 @@ impl GlockGuard<'_> {
             state.works_begun = state.works_begun.wrapping_sub(1);
             state.changes = state.changes.saturating_sub(1);
         }
+    }
+
+    /// The turn that this holder is about to end. `None` if it had no change, or the glock was not contended before.
+    pub(crate) fn turn_summary(&self) -> Option<TurnSummary> {
+        let usage = Some(GlockUsage::of(&self.glock)).filter(|_| self.granted() == Mode::Exclusive)?;
+        let began = self.glocks.hold_policy.update(self.name(), |history| Some(history.turn.as_ref()?.began))??;
+        let length = self.glocks.contention().now().saturating_sub(began);
+        (usage.changes > 0).then_some(TurnSummary { began, length, worked_at: usage.worked_at, changes: usage.changes })
     }
 
     /// Ends the turn, after a demotion that has taken `cost`.

@@ -28,6 +28,8 @@
 //! * An exclusive holder excludes all other holders.
 //! * A retained glock has no users and is not in the idle queue.
 
+#[doc(hidden)]
+pub mod calls;
 mod deferred;
 pub mod demote;
 mod hold;
@@ -35,6 +37,8 @@ pub(crate) mod payload;
 mod peer_access;
 mod queue;
 pub(crate) mod restart;
+pub(crate) mod routes;
+pub(crate) mod served;
 pub mod service;
 #[cfg(test)]
 mod tests;
@@ -57,6 +61,7 @@ pub(crate) use deferred::PendingTimestamp;
 use hold::HoldPolicy;
 pub use peer_access::PageFreezeGuard;
 use queue::GlockState;
+use routes::Routes;
 use service::{DemoteQueue, Grant, Kind, LockService, Mode, Name};
 
 #[doc(hidden)]
@@ -75,6 +80,7 @@ pub struct Glocks {
     grant_counter: Arc<GrantCounter>,
     demote_queue: Arc<DemoteQueue>,
     hold_policy: HoldPolicy,
+    pub(crate) routes: Routes,
     /// The files that this node has written in deferred mode, with the timestamps that their dinodes still lack.
     pub(crate) pending_timestamps: Mutex<BTreeMap<InodeNo, PendingTimestamp>>,
     inbox: Option<payload::PayloadInbox>,
@@ -114,6 +120,7 @@ impl Glocks {
             grant_counter,
             demote_queue,
             hold_policy: HoldPolicy::default(),
+            routes: Routes::default(),
             pending_timestamps: Mutex::default(),
             inbox: None,
             is_referenced,
@@ -185,6 +192,9 @@ impl Glocks {
     /// # Errors
     /// Those of the lock service; `Interrupted` if the operation is interrupted before it has changed anything.
     pub async fn lock(&self, name: Name, mode: Mode) -> Result<GlockGuard<'_>, FsError> {
+        if served::changes_inode(name, mode) {
+            return Box::pin(self.lock_for_peer(name, true)).await?.ok_or(FsError::Bug("a queued holder was refused"));
+        }
         self.lock_as(name, mode, mode).await
     }
 
@@ -193,6 +203,9 @@ impl Glocks {
     /// # Errors
     /// Those of the lock service.
     pub async fn try_lock(&self, name: Name, mode: Mode) -> Result<Option<GlockGuard<'_>>, FsError> {
+        if served::changes_inode(name, mode) {
+            return Box::pin(self.lock_for_peer(name, false)).await;
+        }
         self.try_lock_as(name, mode, mode, true).await
     }
 
@@ -233,7 +246,7 @@ impl Glocks {
             self.put_glock(&glock);
             return Ok(None);
         }
-        self.ensure_grant(GlockGuard { glocks: self, glock, mode, is_working: false }, grant, waits).await
+        self.ensure_grant(GlockGuard::new(self, glock, mode), grant, waits).await
     }
 
     /// Takes an exclusive grant for the node, but holds the glock shared among local operations. Those exclude each
@@ -315,7 +328,7 @@ impl Glocks {
         wait: Option<oneshot::Receiver<()>>,
     ) -> Result<GlockGuard<'_>, FsError> {
         match wait {
-            None => Ok(GlockGuard { glocks: self, glock, mode, is_working: false }),
+            None => Ok(GlockGuard::new(self, glock, mode)),
             Some(wait) => {
                 interrupt::unless_interrupted(
                     QueuedHolder { glocks: self, glock, mode, is_admitted: false, wait }.wait_until_admitted(),
@@ -522,7 +535,7 @@ impl<'a> QueuedHolder<'a> {
         let _ = (&mut self.wait).await;
         let glock = Arc::clone(&self.glock);
         self.is_admitted = true;
-        GlockGuard { glocks: self.glocks, glock, mode: self.mode, is_working: false }
+        GlockGuard::new(self.glocks, glock, self.mode)
     }
 }
 
@@ -553,9 +566,15 @@ pub struct GlockGuard<'a> {
     mode: Mode,
     /// Whether this holder is counted in [`GlockState::working`].
     is_working: bool,
+    /// Keeps the kernel from caching the inode during a peer's change.
+    invalidation: Option<Box<dyn Send + Sync + 'a>>,
 }
 
-impl GlockGuard<'_> {
+impl<'a> GlockGuard<'a> {
+    fn new(glocks: &'a Glocks, glock: Arc<Glock>, mode: Mode) -> Self {
+        Self { glocks, glock, mode, is_working: false, invalidation: None }
+    }
+
     /// The glock's name.
     #[must_use]
     pub fn name(&self) -> Name {
@@ -576,7 +595,12 @@ impl GlockGuard<'_> {
 
     /// Records that the glock protects an inode that this node has just created. See [`Glocks::is_new`].
     pub fn mark_new_inode(&self) {
-        self.glock.state.lock().is_new = true;
+        self.glock.state.lock().is_new = !served::is_serving();
+    }
+
+    /// Records that a peer is about to reference the inode, which is then no longer new.
+    pub(crate) fn mark_known_to_peer(&self) {
+        self.glock.state.lock().is_new = false;
     }
 
     /// Records that this exclusive holder only demotes the glock. See [`Glocks::read_during_demotion`].

@@ -4,6 +4,7 @@
 use std::ops::Range;
 use std::sync::Arc;
 
+use super::calls::CallChannel;
 use super::service::{CacheInvalidation, DemoteQueue, JournalWriters, Kind, LockService, Mode, Name};
 use super::{GlockGuard, Glocks};
 use crate::error::FsError;
@@ -95,6 +96,16 @@ impl Glocks {
     /// See [`LockService::is_held_by_live_peer`].
     pub(crate) async fn is_held_by_live_peer(&self, name: Name) -> bool {
         self.service.is_held_by_live_peer(name).await
+    }
+
+    /// See [`LockService::calls`].
+    pub(crate) fn calls(&self) -> Option<&dyn CallChannel> {
+        self.service.calls()
+    }
+
+    /// See [`LockService::has_cached_pages`].
+    pub(crate) fn has_cached_pages(&self, name: Name) -> bool {
+        self.service.has_cached_pages(name)
     }
 
     pub(crate) fn is_cut_off(&self) -> bool {

@@ -205,6 +205,12 @@ pub trait LockService: Send + Sync + 'static {
         None
     }
 
+    /// The channel for shipped operations, if the service has one.
+    #[doc(hidden)]
+    fn calls(&self) -> Option<&dyn super::calls::CallChannel> {
+        None
+    }
+
     /// Waits until the backlog of messages to peers is short. A caller that demotes many glocks that no peer has
     /// requested paces itself with this.
     fn wait_for_send_backlog(&self) -> Done<'_> {

@@ -11,6 +11,7 @@ use crate::format::dinode::{Dinode, flags};
 use crate::format::meta::BlockKind;
 use crate::format::rgrp::BlockState;
 use crate::glock::GlockGuard;
+use crate::glock::served;
 use crate::glock::service::{Mode, Name};
 use crate::inode::truncate;
 use crate::interrupt::{InterruptibleSteps, unless_interrupted, with_lock_timeout, yield_now};
@@ -119,14 +120,12 @@ impl Volume {
     }
 
     /// Records that this node has removed `link`, the last one of its inode. The kernel drops that dentry, but not one
-    /// of another name, which a peer has removed.
+    /// of another name, which a peer has removed, and none for a peer's change.
     pub(crate) fn note_unlinked(&self, link: &dir::Link) {
         let ino = link.ino;
-        if self.refs.unlinked(ino)
-            && link.kind != FileKind::Directory
-            && self.refs.has_aliases(ino)
-            && self.refs.may_have_stale_dentries(ino)
-        {
+        let has_stale_alias =
+            || link.kind != FileKind::Directory && self.refs.has_aliases(ino) && self.refs.may_have_stale_dentries(ino);
+        if self.refs.unlinked(ino) && (served::is_serving() || has_stale_alias()) {
             drop(self.glocks.begin_invalidation(Name::iopen(ino), Mode::Unlocked));
         }
     }

@@ -10,6 +10,7 @@ use super::owner::{Owner, OwnerKind};
 use crate::alloc::rgrps::{BitRun, Rgrps};
 use crate::error::FsError;
 use crate::format::log::{StatfsDelta, Writer};
+use crate::format::receipt::Receipt;
 use crate::format::rgrp::BlockState;
 use crate::types::BlockAddr;
 
@@ -20,31 +21,45 @@ impl Journal {
     /// # Errors
     /// `Withdrawn`; device errors while freeing log space; `Corrupt` if the bitmaps contradict the change, which
     /// withdraws the node.
-    pub async fn commit(&self, mut change: Change) -> Result<u64, FsError> {
+    pub async fn commit(&self, change: Change) -> Result<u64, FsError> {
+        self.commit_with_receipt(change, None).await
+    }
+
+    /// As [`Journal::commit`]. The receipt becomes durable together with the change and all of its data.
+    pub(crate) async fn commit_with_receipt(
+        &self,
+        mut change: Change,
+        receipt: Option<Receipt>,
+    ) -> Result<u64, FsError> {
+        if receipt.is_some() {
+            change.data.iter_mut().for_each(|block| block.ordered = true);
+            // A demotion must not write the change in place, without the receipt.
+            change.inodes.extend(Some(self.statfs_change).filter(|_| !mutant!(ShippedChangeInPlace)));
+        }
         if self.is_cache_half_dirty() {
             Box::pin(self.write_back_all()).await?;
         }
         if let Some(ticket) = self.take_ticket(&change) {
             Box::pin(self.wait_for_ticket(ticket)).await?;
         }
-        if let Some(number) = self.try_apply(&mut change, false)? {
+        if let Some(number) = self.try_apply(&mut change, receipt, false)? {
             return Ok(number);
         }
-        Box::pin(self.apply_when_space_is_free(change)).await
+        Box::pin(self.apply_when_space_is_free(change, receipt)).await
     }
 
     /// Commits the running transaction, and then frees the log batch by batch, until `change` fits. The queue keeps
     /// other operations from filling the log meanwhile.
-    async fn apply_when_space_is_free(&self, mut change: Change) -> Result<u64, FsError> {
+    async fn apply_when_space_is_free(&self, mut change: Change, receipt: Option<Receipt>) -> Result<u64, FsError> {
         let _waiter = SpaceWaiter::enqueue(self);
         let _guard = self.space_queue.lock().await;
-        if let Some(number) = self.try_apply(&mut change, true)? {
+        if let Some(number) = self.try_apply(&mut change, receipt, true)? {
             return Ok(number);
         }
         self.flush_running(false).await?;
         let mut is_empty = false;
         loop {
-            if let Some(number) = self.try_apply(&mut change, true)? {
+            if let Some(number) = self.try_apply(&mut change, receipt, true)? {
                 return Ok(number);
             }
             if is_empty {
@@ -56,7 +71,12 @@ impl Journal {
     }
 
     /// Applies `change` and leaves it empty, if the log has space and this overtakes no operation that waits for space.
-    fn try_apply(&self, change: &mut Change, first_in_queue: bool) -> Result<Option<u64>, FsError> {
+    fn try_apply(
+        &self,
+        change: &mut Change,
+        receipt: Option<Receipt>,
+        first_in_queue: bool,
+    ) -> Result<Option<u64>, FsError> {
         self.disk.health.check()?;
         let mut state = self.state.lock();
         if (state.queued > 0 && !first_in_queue) || !self.has_space(&state, change) {
@@ -64,6 +84,10 @@ impl Journal {
         }
         let change = std::mem::take(change);
         let number = self.apply(&mut state, change).inspect_err(|error| self.disk.health.withdraw(error))?;
+        if let Some(receipt) = receipt {
+            self.cache.change(self.statfs_change.addr(), false, |block| receipt.write_to(block));
+            state.running.has_statfs_change = true;
+        }
         if state.is_writeback_due() || self.is_commit_due(&state) {
             self.pressure.notify_one();
         }

@@ -33,6 +33,7 @@ use super::group::CommitGroup;
 use super::owner::Owner;
 use super::pace::Pace;
 use super::pending::{PendingChange, PendingChanges};
+use super::receipts::EntryChanges;
 use super::replayable::Replayable;
 use super::runs::BlockRuns;
 use super::sync::Syncs;
@@ -204,6 +205,7 @@ pub struct Journal {
     pub(super) committed: tokio::sync::Notify,
     /// Reports each change to the task that commits when the node is idle.
     pub(crate) activity: ChangeActivity,
+    pub(super) entry_changes: EntryChanges,
 }
 
 /// The per-node system files that log headers refer to.
@@ -281,6 +283,7 @@ impl Journal {
             written: tokio::sync::Notify::new(),
             committed: tokio::sync::Notify::new(),
             activity: ChangeActivity::default(),
+            entry_changes: EntryChanges::default(),
         }
     }
 

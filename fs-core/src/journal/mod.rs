@@ -23,6 +23,7 @@ mod pace;
 mod pending;
 mod rate;
 mod read_ahead;
+pub(crate) mod receipts;
 pub mod recover;
 pub mod replay;
 mod replayable;

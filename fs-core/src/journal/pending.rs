@@ -53,6 +53,11 @@ impl PendingChanges {
         self.0.get(&owner)
     }
 
+    /// Whether the transaction has a change of [`Scope::Other`].
+    pub(super) fn is_structural(&self) -> bool {
+        self.0.values().any(|entry| entry.scope == Scope::Other)
+    }
+
     pub(super) fn remove(&mut self, owner: Owner) {
         self.0.remove(&owner);
     }

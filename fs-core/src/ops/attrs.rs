@@ -8,6 +8,7 @@ use crate::format::dinode::{Dinode, flags};
 use crate::format::meta::BlockKind;
 use crate::format::xattr::Namespace;
 use crate::glock::GlockGuard;
+use crate::glock::served;
 use crate::glock::service::Mode;
 use crate::inode::{beyond_eof, truncate};
 use crate::ops::space_retry::SpaceRetry;
@@ -97,9 +98,12 @@ pub fn check_owner(
 /// # Errors
 /// `Stale`, after which the kernel repeats the lookup and the check.
 pub(super) fn check_sticky(volume: &Volume, dir: &Dinode, entry: Ownership) -> Result<(), FsError> {
-    let credentials = volume.disk.credentials.get().filter(|_| dir.permissions & 0o1000 != 0);
     let owners = [Ownership { uid: dir.uid, gid: dir.gid }, entry];
-    if credentials.is_none_or(|it| it.may_remove(dir.ino, owners)) { Ok(()) } else { Err(FsError::Stale) }
+    let may_remove = || match served::current() {
+        Some(change) => owners.iter().any(|owner| owner.uid == change.uid),
+        None => volume.disk.credentials.get().is_none_or(|it| it.may_remove(dir.ino, owners)),
+    };
+    if dir.permissions & 0o1000 == 0 || may_remove() { Ok(()) } else { Err(FsError::Stale) }
 }
 
 /// Refuses a change of content that would clear setuid or setgid (see [`drop_privileges`]) on an append-only inode,

@@ -12,6 +12,7 @@ use crate::error::{CorruptKind, FsError};
 use crate::format::dinode::Dinode;
 use crate::format::directory_quota::Tag;
 use crate::glock::GlockGuard;
+use crate::glock::served;
 use crate::glock::service::{Mode, Name};
 use crate::interrupt::with_lock_timeout;
 use crate::ops::lookup::{check_directory, check_target};
@@ -93,6 +94,10 @@ impl Below {
             volume.glocks.try_lock(name, Mode::Exclusive).await?
         };
         let Some(guard) = guard else { return Ok(None) };
+        if served::is_serving() {
+            // As after a demotion, the kernel's dentries of the inode may outlast their entries.
+            volume.refs.mark_iopen(link.ino);
+        }
         let dinode = volume.dinode(link.ino).await?;
         Ok(Some((guard, dinode)))
     }

@@ -5,6 +5,7 @@ use crate::blocks::Edit;
 use crate::error::FsError;
 use crate::format::dinode::{Dinode, flags};
 use crate::format::meta::BlockKind;
+use crate::glock::served;
 use crate::glock::service::{Mode, Name};
 use crate::inode::{beyond_eof, content, map, truncate};
 use crate::ops::attrs::{check_changeable, check_privileges, drop_privileges};
@@ -245,6 +246,10 @@ pub(crate) async fn write_as(
     if start > i64::MAX.unsigned_abs() {
         return Err(FsError::TooLarge);
     }
+    let is_served = served::is_serving();
+    if is_served {
+        Box::pin(check_shippable(volume, &dinode, start, data.len())).await?;
+    }
     let given = data.len();
     let data = if how.from_cache { before_eof(data, start, dinode.size) } else { data };
     beyond_eof::clear(volume, &dinode, start).await?;
@@ -274,7 +279,7 @@ pub(crate) async fn write_as(
             Err(error) => return Err(error),
         }
     }
-    volume.disk.meter.file_written(done);
+    volume.disk.meter.file_written(if is_served { 0 } else { done });
     let size_bytes = if done > 0 { dinode.size.max(start + done as u64) } else { dinode.size };
     drop(guard);
     if let Some(error) = failed {
@@ -289,6 +294,23 @@ pub(crate) async fn write_as(
     }
     let len = u32::try_from(if how.from_cache { given } else { done }).map_err(|_| FsError::TooLarge)?;
     Ok(Written { len, size_bytes })
+}
+
+/// Checks that a peer's write needs none of its process's credentials, and that it only extends the file or fills a
+/// hole. Overwritten data could reach the disk without the receipt, and would then be written twice.
+async fn check_shippable(volume: &Volume, dinode: &Dinode, start: u64, len: usize) -> Result<(), FsError> {
+    let block_bytes = volume.block_size().bytes_u64();
+    let (first, end) = (start / block_bytes, start.saturating_add(len as u64).min(dinode.size).div_ceil(block_bytes));
+    let overwrites = start < dinode.size
+        && (dinode.is_stuffed()
+            || map::extents(&volume.blocks(dinode.ino), dinode, first, end - first)
+                .await?
+                .iter()
+                .any(|extent| extent.addr.is_some()));
+    if overwrites || dinode.permissions & 0o6000 != 0 {
+        return Err(FsError::Unsupported("this write for a peer"));
+    }
+    Ok(())
 }
 
 /// Does a direct write concurrently with those of peers or of this node. Returns `None` if it must be the glock's only
@@ -381,7 +403,7 @@ async fn try_write(
         drop_privileges(&mut stage, &mut dinode, caller, how.drop_privileges).await?;
     }
     dinode.write_to(stage.edit(ino.addr(), BlockKind::DINODE).await?);
-    stage.commit().await?;
+    stage.completing(None).commit().await?;
     Ok(())
 }
 

@@ -16,7 +16,7 @@ use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
 use crate::dir::Link;
 use crate::error::FsError;
-use crate::format::dinode::flags;
+use crate::format::dinode::{Dinode, flags};
 use crate::glock::service::{Kind, Mode, Name};
 use crate::types::{Attr, FileKind, InodeNo, Timestamp};
 use crate::volume::Volume;
@@ -125,7 +125,7 @@ pub async fn stat(volume: &Volume, ino: InodeNo) -> Result<InodeStat, FsError> {
 
 /// As `stat`, for a lookup. In an open with `O_CREAT`, the kernel holds the directory's lock meanwhile. A file's glock
 /// is therefore left to the next request, so that the glocks of a directory's files move between nodes concurrently.
-pub(super) async fn stat_entry(volume: &Volume, link: Link) -> Result<InodeStat, FsError> {
+pub(crate) async fn stat_entry(volume: &Volume, link: Link) -> Result<InodeStat, FsError> {
     stat_with(volume, link.ino, link.kind == FileKind::Regular).await
 }
 
@@ -193,11 +193,22 @@ pub async fn reply(volume: &Volume, name: Name) -> Option<Vec<u8>> {
     if is_idle {
         return None;
     }
-    let mut message = GlimpseReply::new(dinode.formal, &volume.attr(&dinode));
+    let message = encode(volume, &dinode);
+    volume.glocks.is_lease_valid().then_some(message)
+}
+
+/// The attributes of an inode as the reply to a glimpse.
+pub(crate) fn encode(volume: &Volume, dinode: &Dinode) -> Vec<u8> {
+    let mut message = GlimpseReply::new(dinode.formal, &volume.attr(dinode));
     if dinode.flags & (flags::IMMUTABLE | flags::APPENDONLY) == 0 {
         message.mode |= CHANGEABLE;
     }
-    volume.glocks.is_lease_valid().then(|| message.as_bytes().to_vec())
+    message.as_bytes().to_vec()
+}
+
+/// The inverse of [`encode`]. `None` if the message is invalid.
+pub(crate) fn decode(message: &[u8], ino: InodeNo, block_size_bytes: u32) -> Option<InodeStat> {
+    GlimpseReply::read_from_bytes(message).ok()?.read(ino, block_size_bytes)
 }
 
 #[cfg(test)]

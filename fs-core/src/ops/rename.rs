@@ -9,6 +9,7 @@ use crate::error::FsError;
 use crate::format::dinode::Dinode;
 use crate::format::meta::BlockKind;
 use crate::glock::GlockGuard;
+use crate::glock::served;
 use crate::glock::service::{Mode, Name};
 use crate::interrupt::with_lock_timeout;
 use crate::ops::attrs::{check_changeable, check_not_immutable, check_sticky};
@@ -253,9 +254,7 @@ async fn attempt<'a>(
         let owner = Ownership { uid: inode.uid, gid: inode.gid };
         check_sticky(volume, locked.get(location.dir)?, owner)?;
         let is_moved = link.ino == source.ino || mode == RenameMode::Exchange;
-        if is_moved
-            && volume.disk.credentials.get().is_some_and(|it| !it.may_move(location.dir, location.name, link.ino))
-        {
+        if is_moved && !may_move(volume, location, link.ino) {
             return Err(FsError::Stale);
         }
         // While a quota is set or removed, the tags of the directories do not show to which quota they belong.
@@ -276,13 +275,24 @@ async fn attempt<'a>(
         (RenameMode::Exchange, Some(target)) => exchange(locked, from, source, to, target).await?,
         (_, target) => replace(locked, from, source, to, target, whiteout).await?,
     }
-    volume.refs.forget_entry(source.ino);
+    // After a peer's rename, this node's kernel may keep a dentry of the old name.
+    if !served::is_serving() {
+        volume.refs.forget_entry(source.ino);
+    }
     volume.note_entry(source.ino, to.dir, to.name);
     if let (RenameMode::Exchange, Some(target)) = (mode, target) {
         volume.refs.forget_entry(target.ino);
         volume.note_entry(target.ino, from.dir, from.name);
     }
     Ok(RenameOutcome::Done)
+}
+
+/// Whether the kernel that has sent the rename can accept that the entry is that of `ino`.
+fn may_move(volume: &Volume, entry: EntryLocation<'_>, ino: InodeNo) -> bool {
+    match served::current() {
+        Some(change) => change.cached_source.is_none_or(|cached| cached == ino.get()),
+        None => volume.disk.credentials.get().is_none_or(|it| it.may_move(entry.dir, entry.name, ino)),
+    }
 }
 
 /// The lock order of the two parents: an ancestor first, otherwise by inode number.
@@ -384,7 +394,7 @@ async fn replace(
     touch(locked.get(from.dir)?, now);
     touch(locked.get(to.dir)?, now);
     stage_dinodes(&mut locked, &mut stage, &[from.dir, to.dir, source.ino]).await?;
-    stage.commit().await?;
+    stage.completing(Some(&source)).commit().await?;
     if let Some(guard) = &whiteout_guard {
         guard.mark_new_inode();
     }

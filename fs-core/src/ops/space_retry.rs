@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use crate::alloc::trim::TrimExclusionGuard;
 use crate::error::FsError;
+use crate::glock::served;
 use crate::interrupt::{unless_interrupted, with_lock_timeout};
 use crate::ops::free_status::{FreeWatch, POLL_INTERVAL};
 use crate::volume::Volume;
@@ -57,6 +58,8 @@ impl<'v> SpaceRetry<'v> {
     /// `error` if it is of another kind, or if all remedies have been tried; read and journal errors.
     pub async fn prepare(&mut self, error: FsError, blocks: &mut u64) -> Result<(), FsError> {
         match error {
+            // A peer's change must stay one transaction. If space is short, the peer runs it itself.
+            error if served::is_serving() => return self.volume.wait_for_lock(error).await,
             FsError::NoSpace if self.no_trim.is_none() => {
                 self.volume.refs.requeue_used_elsewhere();
                 self.with_lock_timeout(self.volume.reclaim()).await?;

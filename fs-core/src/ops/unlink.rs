@@ -77,7 +77,7 @@ async fn attempt(
     }
     dir.write_to(stage.edit(parent.addr(), BlockKind::DINODE).await?);
     let orphan = drop_link(&mut stage, &mut inode).await?;
-    stage.commit().await?;
+    stage.completing(None).commit().await?;
     if orphan {
         volume.note_unlinked(&link);
     }

@@ -191,6 +191,9 @@ async fn write_back_and_demote(
             if keep == Mode::Unlocked && volume.refs.mark_iopen(ino) && !mutant!(DemoteWithoutIopen) {
                 drop(volume.glocks.lock(Name::iopen(ino), Mode::Shared).await?);
             }
+            if let Some(turn) = lock.turn_summary() {
+                volume.glocks.routes.note_turn(ino, &turn, volume.journal.write_latency());
+            }
             lock.end_turn(cost());
             lock.demote_with_payload(keep, payload.as_deref());
         }

@@ -40,6 +40,8 @@ pub struct LockTotals {
     pub waiting: u64,
     /// The age of the oldest of them.
     pub longest_wait: Duration,
+    /// Changes that the holder of a glock has executed for this node.
+    pub shipped_changes: u64,
 }
 
 /// One glock, as this node sees it.
@@ -141,6 +143,14 @@ impl ContentionTable {
     ) {
         self.clock.attach(env);
         self.path_of.get_or_init(|| Box::new(path_of));
+    }
+
+    /// Records a shipped change that began at `began`. Its duration counts as a wait for the glock.
+    pub(crate) fn note_shipped(&self, name: Name, began: Duration) {
+        let now = self.clock.now();
+        let mut state = self.state.lock();
+        state.totals.shipped_changes += 1;
+        self.record(&mut state, name, now, now.saturating_sub(began), 0.0);
     }
 
     pub(crate) fn wait(&self, name: Name) -> LockWaitTimer<'_> {

@@ -42,6 +42,7 @@ pub(super) async fn free_block(stage: &mut Stage<'_>, dinode: &mut Dinode, addr:
 pub async fn set(stage: &mut Stage<'_>, dinode: &mut Dinode, name: XattrName<'_>, value: &[u8]) -> Result<(), FsError> {
     let shape = Shape::of(stage.block_size(), name.text.len(), value.len());
     let shape = shape.ok_or(FsError::OutOfRange("the attribute is too large for this volume's block size"))?;
+    stage.note_attribute_change(dinode.ino);
     let (old_record, old_blocks) = remove_record(stage, dinode, name).await?.unzip();
     let blocks = blocks_for_value(stage, dinode, shape.blocks, old_blocks.unwrap_or_default()).await?;
     let payload = stage.block_size().payload_bytes();
@@ -100,6 +101,7 @@ async fn check_reusable(stage: &Stage<'_>, dinode: &Dinode, blocks: &[BlockAddr]
 /// `Corrupt`; read errors.
 pub async fn remove(stage: &mut Stage<'_>, dinode: &mut Dinode, name: XattrName<'_>) -> Result<bool, FsError> {
     let Some((record, blocks)) = remove_record(stage, dinode, name).await? else { return Ok(false) };
+    stage.note_attribute_change(dinode.ino);
     for addr in blocks {
         free_block(stage, dinode, addr).await?;
     }

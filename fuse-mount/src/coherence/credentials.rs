@@ -25,6 +25,16 @@ impl CallerCredentials for RequesterCredentials {
         cache.table.lock().may_move(requester::thread(), name, node, cache.now())
     }
 
+    fn uid(&self) -> Option<u32> {
+        Some(requester::process().caller.uid)
+    }
+
+    fn cached_target(&self, directory: InodeNo, name: &[u8]) -> Option<u64> {
+        let cache = self.0.as_ref().filter(|_| !mutant!(MoveOutdatedDentry))?;
+        let target = cache.table.lock().changing_target((cache.node_of(directory.get()), name))?;
+        Some(target.map_or(0, |node| node.0))
+    }
+
     fn may_remove(&self, directory: InodeNo, owners: [Ownership; 2]) -> bool {
         let Some(cache) = self.0.as_ref().filter(|_| !mutant!(TrustStickyCheck)) else { return true };
         let process = requester::process();

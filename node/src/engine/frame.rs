@@ -7,6 +7,7 @@
 //! | 2 | one fragment of a journal scan: victim; index of this fragment and of the last one, from 0 (u16 each); then class (u8) and number (u64) of each subject |
 //! | 3 | the journal may touch any lock: victim |
 //! | 4 | the journal is replayed: victim |
+//! | 5, 6 | a call of the filesystem, or its reply. These bypass the state machine: see `runtime/calls.rs` |
 //!
 //! A victim is its slot (u16) and generation (u32). A subject identifies a lock that covers blocks in the victim's
 //! journal. Numbers are little-endian.
@@ -22,6 +23,8 @@ const LOCKS: u8 = 1;
 const SCANNED: u8 = 2;
 const ALL: u8 = 3;
 const REPLAYED: u8 = 4;
+pub(crate) const CALL: u8 = 5;
+pub(crate) const REPLY: u8 = 6;
 
 const SUBJECT_BYTES: usize = 9;
 /// The most subjects in one message.

@@ -230,8 +230,11 @@ impl Node {
     /// The lockspace of a new incarnation.
     fn new_locks(&mut self, node: cluster::id::NodeId) -> Lockspace {
         let locks = Lockspace::new(lock_node(node));
-        let mut locks =
-            if self.membership.tolerates_stalls() { locks.with_extensions().with_payloads() } else { locks };
+        let mut locks = if self.membership.tolerates_stalls() {
+            locks.with_extensions().with_payloads().with_calls()
+        } else {
+            locks
+        };
         if let Some(predecessor) = self.suspended.take() {
             locks.inherit(predecessor);
         }

@@ -37,6 +37,10 @@ impl Client for Core {
         }
     }
 
+    fn on_call(&self, member: &Member, own: dlm::NodeId, from: dlm::NodeId, message: &[u8]) {
+        self.locks.calls.receive(member, own, from, message);
+    }
+
     fn hear(&self, member: &Member, event: Output) {
         if self.services.on_event(&event) {
             return;
@@ -210,6 +214,7 @@ impl Core {
 
     fn suspend(&self, member: &Member, is_evicted: bool) {
         if is_evicted {
+            self.locks.calls.end_sessions();
             tracing::warn!("this node was evicted but not fenced; I/O is suspended while it rejoins with its locks");
         } else {
             tracing::warn!(

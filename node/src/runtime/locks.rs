@@ -25,6 +25,7 @@ use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
 use super::area_version::{self, WeakClusterHandle};
+use super::calls::Calls;
 use super::frontend::Frontend;
 use super::gate::Gate;
 use super::glimpses::PendingGlimpses;
@@ -32,10 +33,11 @@ use super::lvb_watch::LvbWatch;
 use super::platform::Clock;
 use crate::engine::bridge;
 use crate::runtime::member::{Member, WeakMember};
+use fs_core::glock::calls::CallChannel;
 
 /// The interval between warnings about a blocked lock request. Peers demote a glock well within it, unless something is
 /// wrong or slow.
-const WARN_INTERVAL: Duration = Duration::from_secs(10);
+pub(super) const WARN_INTERVAL: Duration = Duration::from_secs(10);
 /// How long a leaving node waits for the replies to its cancelled requests.
 const CANCEL_MAX: Duration = Duration::from_secs(1);
 
@@ -55,6 +57,7 @@ pub(crate) struct ClusterLocks {
     demote_queue: OnceLock<Arc<DemoteQueue>>,
     table: Mutex<DlmLocks>,
     glimpses: PendingGlimpses,
+    pub(super) calls: Calls,
     gate: Arc<Gate>,
     frontend: Arc<dyn Frontend>,
     clock: Arc<dyn Clock>,
@@ -104,6 +107,7 @@ impl ClusterLocks {
             demote_queue: OnceLock::new(),
             table: Mutex::default(),
             glimpses: PendingGlimpses::default(),
+            calls: Calls::default(),
             gate,
             frontend,
             clock,
@@ -120,6 +124,7 @@ impl ClusterLocks {
         let nodes = epoch.members.iter().copied().chain(epoch.victims.iter().map(|victim| victim.node));
         let others: BTreeSet<Writer> = nodes.map(writer).filter(|node| *node != me).collect();
         self.table.lock().writers = Some(JournalWriters { me, others });
+        self.calls.enter_epoch(epoch);
     }
 
     /// Unlocks all locks, after the filesystem has ended.
@@ -157,6 +162,7 @@ impl ClusterLocks {
         held.sort_unstable_by_key(|(name, _)| *name);
         drop(held);
         self.glimpses.end();
+        self.calls.end();
     }
 
     /// How many locks the node holds or requests.
@@ -164,13 +170,14 @@ impl ClusterLocks {
         self.table.lock().held.len()
     }
 
-    /// The pending requests, oldest first: the glock, whether the mode is exclusive, and the time waited.
+    /// The pending requests and calls, oldest first: the glock, whether the mode is exclusive, and the time waited.
     pub(crate) fn waits(&self) -> Vec<(Name, bool, Duration)> {
         let table = self.table.lock();
         let pending = table.held.iter().filter_map(|(name, held)| Some((name.subject(), held.pending.as_ref()?)));
         let mut waits: Vec<_> = pending
             .map(|(name, pending)| (name, pending.mode == dlm::Mode::Exclusive, self.clock.elapsed(pending.since)))
             .collect();
+        waits.extend(self.calls.waits().into_iter().map(|(name, since)| (name, true, self.clock.elapsed(since))));
         waits.sort_by_key(|(_, _, waited)| std::cmp::Reverse(*waited));
         waits
     }
@@ -251,7 +258,7 @@ impl ClusterLocks {
         table.held.remove(&name)
     }
 
-    fn member(&self) -> Result<Member, FsError> {
+    pub(super) fn member(&self) -> Result<Member, FsError> {
         self.member.get().and_then(WeakMember::upgrade).ok_or(FsError::Withdrawn)
     }
 
@@ -447,6 +454,10 @@ impl LockService for ClusterLocks {
 
     fn has_deferred_mode(&self) -> bool {
         true
+    }
+
+    fn calls(&self) -> Option<&dyn CallChannel> {
+        Some(self)
     }
 
     fn carries_payloads(&self) -> bool {

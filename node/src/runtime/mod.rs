@@ -15,6 +15,7 @@
 
 mod admission;
 mod area_version;
+mod calls;
 mod dispatch;
 mod durable;
 mod frontend;

@@ -51,11 +51,20 @@ pub struct Run {
 /// Runs one seed. It logs through `tracing`, as the nodes do.
 #[must_use]
 pub fn run(seed: u64) -> Run {
-    let sim = Simulation::new(seed);
+    run_nodes(&Simulation::new(seed))
+}
+
+/// As [`run`], with programs whose operations the nodes mostly ship to each other.
+#[must_use]
+pub fn run_crowded(seed: u64) -> Run {
+    run_nodes(&Simulation::crowded(seed))
+}
+
+fn run_nodes(sim: &Arc<Simulation>) -> Run {
     if sim.plan.scenario == Scenario::Partitions {
         sim.history.forbid_losses();
     }
-    simulate(&sim, Arc::new(|process| Box::pin(daemon::run(process))))
+    simulate(sim, Arc::new(|process| Box::pin(daemon::run(process))))
 }
 
 fn simulate(sim: &Arc<Simulation>, daemon: daemon::Daemon) -> Run {

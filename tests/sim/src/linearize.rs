@@ -1,7 +1,7 @@
 //! Decides whether the operations on one object are linearizable, given that a failed node loses unsynced changes.
 //!
 //! A change is durable once a node has synced the object, another node has taken its glock, or its own node has
-//! unmounted cleanly. Until then, a failure of its node can return the object to any value since the last durable one.
+//! unmounted cleanly. A peer's lookup makes only the changes of its name durable. Until then, a failure of its node can return the object to any value since the last durable one.
 //! A program that outlives the failure must then get no further result for what it has lost.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
@@ -113,7 +113,7 @@ impl Action {
     }
 
     const fn takes_glock(self) -> bool {
-        !matches!(self, Self::Glimpse(_) | Self::AtMost(_) | Self::Seen { .. } | Self::Listed(..))
+        !matches!(self, Self::Glimpse(_) | Self::AtMost(_) | Self::Lookup { .. } | Self::Seen { .. } | Self::Listed(..))
     }
 
     pub(super) const fn is_change(self) -> bool {
@@ -269,6 +269,10 @@ impl Search<'_> {
         if let Some((owner, earlier)) = state.dirty.as_ref().filter(|(owner, _)| *owner != pid) {
             if action.takes_glock() {
                 before[0].dirty = None;
+            } else if let Action::Lookup { name, .. } = action {
+                let mut kept = earlier.clone();
+                kept.retain(|value, _| value[name] == state.value[name]);
+                before[0].dirty = (!kept.is_empty()).then_some((*owner, kept));
             }
             if self.loses_after[owner] < operation.deadline() {
                 before.extend(earlier.iter().map(|(value, loss)| {

@@ -4,7 +4,7 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use clap::Parser;
-use lunfs_sim::{Counts, current_step, fuse, run};
+use lunfs_sim::{Counts, current_step, fuse, run, run_crowded};
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::fmt::format::Writer;
 
@@ -20,6 +20,9 @@ struct Arguments {
     /// Simulate whole mounts: system calls on a model of the kernel, served by the real FUSE handlers
     #[arg(long)]
     fuse: bool,
+    /// Run programs whose operations the nodes mostly ship to each other
+    #[arg(long, conflicts_with = "fuse")]
+    crowded: bool,
     /// Enable these mutants, separated by commas
     #[arg(long, default_value = "")]
     mutant: String,
@@ -34,7 +37,7 @@ fn write_step(writer: &mut Writer<'_>) -> std::fmt::Result {
 }
 
 fn main() -> ExitCode {
-    let Arguments { seconds, seed: first, fuse, mutant, only } = Arguments::parse();
+    let Arguments { seconds, seed: first, fuse, crowded, mutant, only } = Arguments::parse();
     if !fuse {
         lunfs_sim::prepare();
         mutant::enable(&mutant);
@@ -51,7 +54,13 @@ fn main() -> ExitCode {
         if seeds > 0 && started.elapsed() >= limit {
             break;
         }
-        let run = if fuse { fuse::run(seed, &mutant) } else { run(seed) };
+        let run = if fuse {
+            fuse::run(seed, &mutant)
+        } else if crowded {
+            run_crowded(seed)
+        } else {
+            run(seed)
+        };
         counts.add(&run.counts);
         seeds += 1;
         if let Some(violation) = run.violation {

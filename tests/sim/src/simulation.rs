@@ -60,6 +60,8 @@ pub(super) struct Plan {
     pub(super) discards: bool,
     /// Selects the kinds of operation and of fault that this run prefers.
     pub(super) bias: u64,
+    /// The programs of all nodes keep making few changes to the same objects, so the nodes ship them.
+    pub(super) is_crowded: bool,
 }
 
 impl Plan {
@@ -81,6 +83,7 @@ impl Plan {
             cache_bytes: *rng.pick(&[128 << 10, 16 << 20]),
             discards: rng.chance(25),
             bias: rng.next_u64(),
+            is_crowded: false,
         }
     }
 
@@ -149,6 +152,11 @@ impl Simulation {
     pub(super) fn new(seed: u64) -> Arc<Self> {
         let mut rng = Rng::new(seed);
         Self::of(Plan::new(&mut rng), rng)
+    }
+
+    pub(super) fn crowded(seed: u64) -> Arc<Self> {
+        let mut rng = Rng::new(seed);
+        Self::of(Plan { is_crowded: true, ..Plan::new(&mut rng) }, rng)
     }
 
     /// Two machines without faults, on a disk whose requests take `disk_latency` on average.

@@ -25,6 +25,8 @@ pub(super) const FILES: [&[u8]; 2] = [b"f0", b"f1"];
 /// A file that is only accessed through a shared mapping.
 pub(super) const MAPPED: &[u8] = b"mapped";
 pub(super) const MAPPED_BYTES: usize = 8192;
+/// A file to which programs only append.
+pub(super) const LOG: &[u8] = b"log";
 /// A file for direct I/O, and its blocks that are used.
 pub(super) const IMAGE: &[u8] = b"image";
 pub(super) const IMAGE_OFFSETS: [u64; 5] = [0, 4096, 8192, 12_288, 3 << 20];
@@ -103,6 +105,7 @@ async fn populate(fs: &Fs) {
     }
     let mapped = fs.mknod(top, MAPPED, 0o100_666, (0, 0), root).await.unwrap().ino;
     fs.write(mapped, 0, vec![0; MAPPED_BYTES], WriteFlags::default(), root).await.unwrap();
+    fs.mknod(top, LOG, 0o100_666, (0, 0), root).await.unwrap();
 }
 
 #[derive(Default)]

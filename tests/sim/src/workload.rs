@@ -1,5 +1,6 @@
 //! The programs on a mount. They contend for a few files and directories, and every value that they write is unique.
 
+mod crowd;
 mod image;
 
 use std::sync::Arc;
@@ -21,7 +22,7 @@ use super::linearize::{Action, NAMES};
 use super::lvb::RESOURCES;
 use super::process::Process;
 use super::simulation::{Scenario, Simulation};
-use super::volume::{DIRECTORIES, FILES, IMAGE, IMAGE_OFFSETS, MAPPED, MAPPED_BYTES};
+use super::volume::{DIRECTORIES, FILES, IMAGE, IMAGE_OFFSETS, LOG, MAPPED, MAPPED_BYTES};
 
 const CLIENTS: usize = 3;
 /// Stuffed data, two sectors of one block, and one below an indirect block.
@@ -56,6 +57,8 @@ enum Kind {
     List,
     FsyncDirectory,
     Subdirectory,
+    Append,
+    ReadLog,
 }
 
 const KINDS: [(Kind, u64); 21] = [
@@ -89,6 +92,9 @@ pub(super) struct Mount {
     directories: Vec<InodeNo>,
     files: Vec<InodeNo>,
     mapped: InodeNo,
+    log: InodeNo,
+    /// The stamps that this mount has appended to the log.
+    appended: Mutex<Vec<u32>>,
     /// Created files that are kept open, with their stamps.
     open: Mutex<Vec<(InodeNo, u32)>>,
     is_stopping: AtomicBool,
@@ -154,15 +160,26 @@ impl Mount {
 
     async fn open(process: Arc<Process>, fs: Arc<Fs>, cache: Arc<Cache>) -> Result<Self, FsError> {
         let (top, mut inodes) = (super::volume::top(&fs).await?, Vec::new());
-        for name in DIRECTORIES.iter().chain(&FILES).chain([&IMAGE, &MAPPED]) {
+        for name in DIRECTORIES.iter().chain(&FILES).chain([&IMAGE, &MAPPED, &LOG]) {
             inodes.push(fs.lookup(top, name).await?.ino);
         }
-        let (mapped, files) = (inodes.pop().unwrap(), inodes.split_off(DIRECTORIES.len()));
+        let (log, mapped, files) = (inodes.pop().unwrap(), inodes.pop().unwrap(), inodes.split_off(DIRECTORIES.len()));
         if process.sim.plan.is_calm() {
             cache.lvb_locks().anchor().await;
         }
         let is_stopping = AtomicBool::new(false);
-        Ok(Self { process, fs, cache, directories: inodes, files, mapped, open: Mutex::default(), is_stopping })
+        Ok(Self {
+            process,
+            fs,
+            cache,
+            directories: inodes,
+            files,
+            mapped,
+            log,
+            appended: Mutex::default(),
+            open: Mutex::default(),
+            is_stopping,
+        })
     }
 
     fn sim(&self) -> &Simulation {
@@ -176,15 +193,10 @@ impl Mount {
     async fn run_client(&self, reads_all: bool) -> Result<(), FsError> {
         let (sim, process) = (self.sim(), &self.process);
         while !self.is_stopping.load(Ordering::Relaxed) {
-            let idle = Duration::from_micros(sim.between(MS, 800 * MS));
-            let is_burst = process.clock.timeout(idle, sim.burst.notified()).await.is_some();
-            // All nodes agree on these times.
-            if is_burst && (sim.now() / (100 * MS)).is_multiple_of(4) {
-                self.use_image().await?;
-            }
-            for _ in 0..if is_burst { sim.between(3, 14) } else { 1 } {
-                self.perform(sim.choose(&KINDS)).await?;
-                sim.sleep_between(0, 300).await;
+            if sim.plan.is_crowded {
+                self.crowd().await?;
+            } else {
+                self.mix().await?;
             }
             if reads_all && process.clock.timeout(Duration::ZERO, process.read_all.notified()).await.is_some() {
                 if !process.has_read_all.load(Ordering::Relaxed) {
@@ -195,6 +207,22 @@ impl Mount {
                 let sees_all = epoch.members.len() == sim.plan.machines && epoch.victims.is_empty();
                 process.sees_all.store(sees_all, Ordering::Relaxed);
             }
+        }
+        Ok(())
+    }
+
+    /// Waits, and then performs one operation or a burst of them.
+    async fn mix(&self) -> Result<(), FsError> {
+        let sim = self.sim();
+        let idle = Duration::from_micros(sim.between(MS, 800 * MS));
+        let is_burst = self.process.clock.timeout(idle, sim.burst.notified()).await.is_some();
+        // All nodes agree on these times.
+        if is_burst && (sim.now() / (100 * MS)).is_multiple_of(4) {
+            self.use_image().await?;
+        }
+        for _ in 0..if is_burst { sim.between(3, 14) } else { 1 } {
+            self.perform(sim.choose(&KINDS)).await?;
+            sim.sleep_between(0, 300).await;
         }
         Ok(())
     }
@@ -220,6 +248,7 @@ impl Mount {
             self.get_xattr(file).await?;
         }
         self.read_image().await?;
+        self.read_log().await?;
         for page in 0..PAGES {
             self.load(Object::MappedPage(page), self.mapped, page as u64 * 4096).await?;
         }
@@ -297,6 +326,8 @@ impl Mount {
                 self.sync([Object::Directory(directory)], fs.fsync(self.directories[directory])).await
             }
             Kind::Subdirectory => self.cycle_subdirectory(directory).await,
+            Kind::Append => self.append(stamp).await,
+            Kind::ReadLog => self.read_log().await,
         }
     }
 

@@ -1,6 +1,6 @@
 //! The cluster simulation, for `LUNFS_SIM_SEEDS` consecutive seeds from `LUNFS_SIM_SEED`.
 
-use lunfs_sim::{Counts, regressions, run};
+use lunfs_sim::{Counts, regressions, run, run_crowded};
 use parking_lot::Mutex;
 use test_kit::seeds::{self, first_failure, setting};
 
@@ -22,6 +22,22 @@ fn no_seed_breaks_a_guarantee() {
     {
         assert!(counts.0.contains_key(event), "no run had {event}");
     }
+}
+
+#[test]
+fn no_seed_breaks_a_guarantee_with_shipping() {
+    let counts = Mutex::new(Counts::default());
+    let failure = first_failure(seeds::from_env("LUNFS_SIM", 6), |seed| {
+        let run = run_crowded(seed);
+        counts.lock().add(&run.counts);
+        run.violation
+    });
+    if let Some((seed, violation)) = failure {
+        panic!("seed {seed}: {violation}\nreplay: cargo run -p lunfs-sim -- --crowded --seed {seed}");
+    }
+    let counts = counts.into_inner();
+    println!("{counts}");
+    assert!(counts.0["operations with shipping"] * 10 > counts.0["operations"], "the nodes have hardly shipped");
 }
 
 #[test]

@@ -19,6 +19,8 @@ use crate::wire::Message;
 
 /// A node announces the extensions by confirming the registration of this name, which release 0.1.0 ignores.
 pub(crate) const EXTENSIONS: ResourceName = ResourceName { class: Class(u8::MAX), number: 1, generation: u64::MAX };
+/// The same for calls.
+pub(crate) const CALLS: ResourceName = ResourceName { number: 3, ..EXTENSIONS };
 
 /// The resources that the victims mastered.
 #[derive(Debug)]
@@ -47,7 +49,25 @@ impl Lockspace {
         self
     }
 
+    /// Announces that this node accepts calls, which its user exchanges with peers outside the lock protocol.
+    #[doc(hidden)]
+    #[must_use]
+    pub const fn with_calls(mut self) -> Self {
+        self.serves_calls = true;
+        self
+    }
+
+    /// Whether a member has announced that it accepts calls. `None` if it is no member, or the epoch is not settled.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn serves_calls(&self, node: NodeId) -> Option<bool> {
+        self.peers.iter().find(|peer| peer.id == node && self.is_settled()).map(|peer| peer.serves_calls)
+    }
+
     pub(crate) fn announce_extensions(&mut self) {
+        if self.serves_calls {
+            self.send_all(&Message::Registered { name: CALLS });
+        }
         if self.payloads.is_enabled {
             self.send_all(&Message::Registered { name: crate::lockspace::lvb::payload::PAYLOADS });
         }

@@ -106,6 +106,12 @@ impl CacheTable {
         })
     }
 
+    /// The target of the kernel's valid dentry, if it has one, for a name that a local change involves.
+    pub(in super::super) fn changing_target(&self, (parent, name): (FuseNodeId, &[u8])) -> Option<Option<FuseNodeId>> {
+        let mut changing = self.directory(parent)?.changing.iter();
+        changing.find(|(other, record)| **other == *name && !record.has_zero_timeout).map(|(_, record)| record.target)
+    }
+
     /// Whether a rename may move the entry of `node`. It may not if the kernel has a valid dentry of another file
     /// there: the kernel would show that file under the new name to the lookups that wait for the directory. After the
     /// refusal, the kernel repeats the call.
@@ -116,9 +122,7 @@ impl CacheTable {
         node: FuseNodeId,
         now: CacheTime,
     ) -> bool {
-        let mut changing = self.directory(name.0).into_iter().flat_map(|directory| &directory.changing);
-        let is_outdated =
-            changing.any(|(other, it)| **other == *name.1 && !it.has_zero_timeout && it.target != Some(node));
+        let is_outdated = self.changing_target(name).is_some_and(|target| target != Some(node));
         if is_outdated && thread != 0 {
             let name = self.dentries.lookups.hasher.hash_one(name);
             let lookup = Lookup { node: FuseNodeId(0), name_hash: name, at: now, repeats_left: 2, is_rename: true };

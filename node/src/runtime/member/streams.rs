@@ -15,6 +15,7 @@ use transport::secure::{Credentials, PreSharedKey};
 
 use super::backlog::{self, Backlog};
 use super::{Member, State, WeakMember, address};
+use crate::engine::frame::{CALL, REPLY};
 use crate::engine::io::{Input, Output};
 use crate::runtime::platform::{Mesh, StreamHandler};
 
@@ -177,6 +178,17 @@ impl Member {
         keeps_breaking || streams.is_down_for(peer, UNSTABLE.part(1, 2), now)
     }
 
+    /// Sends a call or a reply, unless the incarnation `own` has ended. Returns whether it has been sent.
+    pub(crate) fn send_call(&self, own: dlm::NodeId, to: dlm::NodeId, message: Vec<u8>) -> bool {
+        let streams = &mut self.0.state.lock().streams;
+        let is_current = streams.is_current(transport_node(own));
+        if is_current {
+            streams.send(self, to, Bytes::from(message));
+            streams.backlog.end_burst();
+        }
+        is_current
+    }
+
     /// Begins to accept streams for a new incarnation.
     pub(super) fn connect(&self, node: NodeId, key: [u8; 32]) -> io::Result<Arc<dyn Mesh>> {
         let seal = &self.0.area.header().seal;
@@ -220,12 +232,19 @@ impl StreamHandler for StreamReceiver {
             return Err(mesh::ProtocolViolation { why: "invalid generation number".to_owned() });
         };
         let from = dlm::NodeId { slot: from.slot, generation };
-        member.update(|state| {
-            // Ignores a message to an earlier incarnation, and one that follows lost messages.
-            if state.streams.is_current(self.node) && !state.streams.is_blamed(from) {
-                state.node.handle(Input::Frame { from, bytes: message.to_vec() }, member.now());
-            }
-        });
+        // Ignores a message to an earlier incarnation, and one that follows lost messages.
+        let is_accepted = |state: &State| state.streams.is_current(self.node) && !state.streams.is_blamed(from);
+        if !matches!(message.last(), Some(&(CALL | REPLY))) {
+            member.update(|state| {
+                if is_accepted(state) {
+                    state.node.handle(Input::Frame { from, bytes: message.to_vec() }, member.now());
+                }
+            });
+        } else if is_accepted(&member.0.state.lock())
+            && let Ok(generation) = u32::try_from(self.node.generation)
+        {
+            member.0.client.on_call(&member, dlm::NodeId { slot: self.node.slot, generation }, from, message);
+        }
         let why = member.0.state.lock().streams.blamed.get(&from).cloned();
         why.map_or(Ok(()), |why| Err(mesh::ProtocolViolation { why }))
     }

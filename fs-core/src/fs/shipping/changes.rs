@@ -1,0 +1,107 @@
+//! Ships writes, creates, unlinks and renames. Each returns `None` if the caller must run the operation itself.
+
+use super::queries::is_ordinary;
+use super::requester::after_change;
+use super::wire::{Change, DATA_BYTES_MAX};
+use crate::error::FsError;
+use crate::fs::Fs;
+use crate::glock::service::{Mode, Name};
+use crate::ops::handle::{self, Orphan};
+use crate::ops::rename::EntryLocation;
+use crate::types::{Attr, Caller, InodeNo, RenameMode, WriteFlags};
+
+impl Fs {
+    /// Returns the number of bytes written.
+    pub(in crate::fs) async fn ship_write(
+        &self,
+        ino: InodeNo,
+        (offset, data): (u64, &[u8]),
+        flags: WriteFlags,
+        caller: Caller,
+    ) -> Result<Option<u32>, FsError> {
+        let is_small = (1..=DATA_BYTES_MAX).contains(&data.len()) && offset <= i64::MAX.unsigned_abs();
+        if !is_small || self.volume.glocks.has(Name::deferred(ino), Mode::Shared) {
+            return Ok(None);
+        }
+        let change = Change::Write { offset: (!flags.append).then_some(offset), data };
+        if self.ship(ino, change, caller).await?.is_none() {
+            return Ok(None);
+        }
+        self.volume.disk.meter.file_written(data.len());
+        Ok(u32::try_from(data.len()).ok())
+    }
+
+    /// Creates a regular file, and takes a reference to it. Its glock stays with the server.
+    pub(in crate::fs) async fn ship_create(
+        &self,
+        dir: InodeNo,
+        name: &[u8],
+        permissions: u32,
+        caller: Caller,
+    ) -> Result<Option<Attr>, FsError> {
+        if !is_ordinary(name) {
+            return Ok(None);
+        }
+        let change = Change::Create { name, permissions };
+        let Some((outcome, server)) = self.ship(dir, change, caller).await? else { return Ok(None) };
+        let ino = InodeNo::new(outcome.ino).ok_or(FsError::Bug("a peer has created no inode"))?;
+        let attr = match self.open_created((dir, name), ino, outcome.formal).await {
+            // Another node has already removed the file and freed it. The caller gets an equally unlinked one.
+            Err(FsError::Stale) => self.tmpfile(dir, permissions, caller).await,
+            opened => opened,
+        };
+        self.volume.glocks.routes.note_new_file(ino, server, self.volume.glocks.contention().now());
+        attr.map(Some).map_err(after_change)
+    }
+
+    async fn open_created(&self, (dir, name): (InodeNo, &[u8]), ino: InodeNo, formal: u64) -> Result<Attr, FsError> {
+        {
+            let _held = self.volume.refs.hold(ino);
+            self.pin(ino).await?;
+            match self.ship_lookup(dir, name).await {
+                Ok(Some(attr)) if (attr.ino, attr.generation) == (ino, formal) => return Ok(attr),
+                Ok(Some(other)) => self.forget(other.ino, 1),
+                Ok(None) | Err(FsError::NotFound) => {}
+                Err(error) => return Err(error),
+            }
+        }
+        let attr = handle::reopen(&self.volume, ino, formal, Orphan::Open).await?;
+        self.volume.note_entry(ino, dir, name);
+        Ok(attr)
+    }
+
+    pub(in crate::fs) async fn ship_unlink(&self, dir: InodeNo, name: &[u8]) -> Result<Option<()>, FsError> {
+        if !is_ordinary(name) {
+            return Ok(None);
+        }
+        let uid = self.volume.disk.credentials.get().and_then(|credentials| credentials.uid()).unwrap_or(0);
+        let caller = Caller { uid, ..Caller::default() };
+        Ok(self.ship(dir, Change::Unlink { name }, caller).await?.map(drop))
+    }
+
+    pub(in crate::fs) async fn ship_rename(
+        &self,
+        from: EntryLocation<'_>,
+        to: EntryLocation<'_>,
+        mode: RenameMode,
+        caller: Caller,
+    ) -> Result<Option<()>, FsError> {
+        if mode == RenameMode::Exchange || !is_ordinary(from.name) || !is_ordinary(to.name) {
+            return Ok(None);
+        }
+        let credentials = self.volume.disk.credentials.get();
+        let change = Change::Rename {
+            from: from.dir,
+            name: from.name,
+            new_name: to.name,
+            replaces: mode == RenameMode::Replace,
+            cached_source: credentials.and_then(|credentials| credentials.cached_target(from.dir, from.name)),
+        };
+        let Some((outcome, _)) = self.ship(to.dir, change, caller).await? else { return Ok(None) };
+        if let Some(moved) = InodeNo::new(outcome.ino) {
+            self.volume.refs.forget_entry(moved);
+            self.volume.note_entry(moved, to.dir, to.name);
+        }
+        Ok(Some(()))
+    }
+}

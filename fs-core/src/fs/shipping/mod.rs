@@ -1,0 +1,66 @@
+//! Ships operations on a contended inode to the node that holds its glock, instead of moving the glock.
+//!
+//! The *requester* sends a *call*. The *server* runs the ordinary operation under its own glocks, and replies after a
+//! commit that all concurrent calls share. `glock/routes.rs` decides when a node ships.
+//!
+//! Invariants
+//! * A reply depends on no uncommitted change of a directory entry, and a change is durable before its reply. The
+//!   failure of the server therefore undoes nothing that a requester was told. Attributes are those of a glimpse.
+//! * A change is one transaction, which includes its *receipt*. A requester that gets no reply looks for the receipt,
+//!   and repeats the change only if there is none. It reuses the receipt's slot only after that.
+//! * The server applies a change only while the session of its call exists.
+//! * The server reports only success, `NotFound` and `Exists`. It refuses a call that meets any other error, or waits
+//!   too long, and the requester then runs the operation itself.
+//! * To the kernel of each node, a shipped operation looks as if that node had lost the glocks involved.
+
+mod changes;
+mod doubt;
+mod queries;
+mod requester;
+mod server;
+mod wire;
+
+use std::collections::BTreeSet;
+use std::sync::atomic::AtomicU64;
+
+use parking_lot::Mutex;
+
+use crate::types::options::{MountOptions, NewOwner};
+
+/// The shipping state of a mount.
+#[derive(Default)]
+pub(super) struct Shipping {
+    /// The receipt slots of this node's changes that are in flight.
+    requested: Slots,
+    /// Those of the peers' changes that this node is executing.
+    served: Slots,
+    calls: AtomicU64,
+}
+
+#[derive(Default)]
+struct Slots(Mutex<BTreeSet<usize>>);
+
+impl Slots {
+    /// `None` if the slot is in use.
+    fn claim(&self, slot: usize) -> Option<SlotGuard<'_>> {
+        self.0.lock().insert(slot).then(|| SlotGuard { slots: self, slot })
+    }
+}
+
+struct SlotGuard<'a> {
+    slots: &'a Slots,
+    slot: usize,
+}
+
+impl Drop for SlotGuard<'_> {
+    fn drop(&mut self) {
+        self.slots.0.lock().remove(&self.slot);
+    }
+}
+
+/// The mount options that affect the result of a change. A node serves only peers with the same ones.
+fn semantics_of(options: &MountOptions) -> u64 {
+    let inherits_owner = options.new_owner == NewOwner::SetuidDirectory;
+    let flags = [options.acl, options.quota.accounts(), options.quota.enforces(), inherits_owner];
+    flags.into_iter().fold(0, |bits, flag| bits << 1 | u64::from(flag))
+}

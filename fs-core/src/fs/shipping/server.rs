@@ -1,0 +1,258 @@
+//! Executes the calls of peers.
+
+use std::pin::pin;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use futures_util::StreamExt;
+
+use super::queries::is_ordinary;
+use super::semantics_of;
+use super::wire::{Change, DATA_BYTES_MAX, ENTRIES_MAX, Query, Reply, Request};
+use crate::error::FsError;
+use crate::format::dinode::Dinode;
+use crate::format::receipt::{CallId, Outcome};
+use crate::fs::Fs;
+use crate::glock::calls::IncomingCall;
+use crate::glock::served::{self, ServedChange};
+use crate::glock::service::{Mode, Name};
+use crate::interrupt::with_lock_timeout;
+use crate::journal::receipts::EntryHash;
+use crate::ops::create::New;
+use crate::ops::lookup::{check_directory, check_target, find};
+use crate::ops::rename::EntryLocation;
+use crate::ops::{self, glimpse};
+use crate::prefetch::scan;
+use crate::types::{Caller, DirEntry, FileKind, InodeNo, RenameMode, WriteFlags};
+
+/// The most calls that run at once. Further ones wait in the channel, which has its own limit.
+const CALLS_MAX: usize = 64;
+/// How long a call waits for a glock. The requester cannot be killed meanwhile.
+const LOCK_TIMEOUT: Duration = Duration::from_millis(200);
+
+impl Fs {
+    /// Serves calls until it is dropped.
+    pub(in crate::fs) async fn serve_calls(&self) {
+        let Some(channel) = self.volume.glocks.calls() else { return };
+        let calls = futures_util::stream::repeat(()).then(|()| channel.next_call());
+        let serve = |call: Box<dyn IncomingCall>| {
+            Box::pin(async move {
+                let call = Arc::from(call);
+                let reply = self.execute(&call).await;
+                call.reply(&reply.encode());
+            })
+        };
+        calls.for_each_concurrent(CALLS_MAX, serve).await;
+    }
+
+    async fn execute(&self, call: &Arc<dyn IncomingCall>) -> Reply {
+        let (volume, glocks) = (&self.volume, &self.volume.glocks);
+        // A freeze and an unmount wait for the permit.
+        let Some(_permit) = volume.gate.try_pass() else { return Reply::Refused };
+        let is_available = !*self.stopped.borrow() && glocks.is_lease_valid();
+        let Some(request) = Request::decode(call.request()).filter(|_| is_available) else { return Reply::Refused };
+        let result = match request {
+            Request::Offer { ino, semantics } => self.consider_offer(ino, semantics).await,
+            Request::Query { ino, query } => self.answer(ino, query).await,
+            Request::Change { ino, id, caller, change } => return self.apply(call, (ino, change), id, caller).await,
+            Request::Receipt { jid, id } => self.show_receipt(&**call, jid, id).await,
+        };
+        self.reply_or_refusal(result)
+    }
+
+    /// The reply to a call that has changed nothing. Without a lease, the result may be stale.
+    fn reply_or_refusal(&self, result: Result<Reply, FsError>) -> Reply {
+        // The requester meets corruption again, if it is not the effect of a race.
+        if matches!(result, Err(FsError::Device(_))) {
+            self.handle_error(&result);
+        }
+        let is_valid = self.volume.glocks.is_lease_valid() && self.volume.disk.health.check().is_ok();
+        result.ok().filter(|_| is_valid).unwrap_or(Reply::Refused)
+    }
+
+    /// Runs `operation` with a timeout on each of its lock waits.
+    async fn bounded<T>(&self, operation: impl Future<Output = Result<T, FsError>>) -> Result<T, FsError> {
+        with_lock_timeout(&self.volume.env, LOCK_TIMEOUT, operation).await?.ok_or(FsError::Unanswered)
+    }
+
+    /// Whether this node holds the glock of `ino` in `mode`, after a demotion in progress.
+    async fn holds(&self, ino: InodeNo, mode: Mode) -> Result<bool, FsError> {
+        let guard = self.bounded(self.volume.glocks.lock_if_granted(Name::inode(ino), Mode::Shared)).await?;
+        Ok(guard.is_some_and(|guard| guard.granted().covers(mode)))
+    }
+
+    async fn consider_offer(&self, ino: InodeNo, semantics: u64) -> Result<Reply, FsError> {
+        self.volume.check_writable()?;
+        if semantics != semantics_of(&self.volume.options) {
+            return Ok(Reply::Refused);
+        }
+        let is_holder = self.holds(ino, Mode::Exclusive).await?;
+        Ok(if is_holder { Reply::Accepted { jid: self.volume.journal.jid() } } else { Reply::Moved })
+    }
+
+    async fn answer(&self, ino: InodeNo, query: Query<'_>) -> Result<Reply, FsError> {
+        if !self.holds(ino, Mode::Shared).await? {
+            return Ok(Reply::Moved);
+        }
+        let (reply, transaction) = self.bounded(self.run_query(ino, query)).await?;
+        if !mutant!(ShippedLookupBeforeCommit) {
+            self.volume.journal.flush_in_group(transaction).await?;
+        }
+        Ok(reply)
+    }
+
+    /// The reply to a query, and the transaction that must be durable before it.
+    async fn run_query(&self, ino: InodeNo, query: Query<'_>) -> Result<(Reply, u64), FsError> {
+        let (volume, journal) = (&self.volume, &self.volume.journal);
+        let last_change_of = |name: &[u8]| journal.last_entry_change(EntryHash::of(ino, name));
+        Ok(match query {
+            Query::Getattr => {
+                let (_guard, dinode) = volume.lock_inode(ino, Mode::Shared).await?;
+                (Reply::Bytes(glimpse::encode(volume, &dinode)), 0)
+            }
+            Query::Getxattr(name) => {
+                let reply = match ops::xattrs::getxattr(volume, ino, name).await {
+                    Ok(value) if value.len() > DATA_BYTES_MAX => Reply::Refused,
+                    Err(FsError::NoAttribute) => Reply::NotFound,
+                    value => Reply::Bytes(value?),
+                };
+                (reply, journal.last_entry_change(EntryHash::of_attributes(ino)))
+            }
+            Query::Lookup(name) => (self.look_up(ino, name).await?, last_change_of(name)),
+            Query::Links(names) => {
+                let links = ops::lookup::links(volume, ino, &names).await?;
+                (Reply::Links(links), names.into_iter().map(last_change_of).max().unwrap_or(0))
+            }
+            Query::Readdir { after } => {
+                let (_guard, dir) = volume.lock_inode(ino, Mode::Shared).await?;
+                let entries = self.list(&dir, after).await?;
+                (Reply::Entries { stat: glimpse::encode(volume, &dir), entries }, journal.last_change(ino))
+            }
+            // Only a demotion writes back the kernel's dirty pages.
+            Query::Sync if volume.glocks.has_cached_pages(Name::inode(ino)) => (Reply::Refused, 0),
+            Query::Sync => {
+                journal.sync_inode(ino).await?;
+                (Reply::Done(Outcome::default()), 0)
+            }
+        })
+    }
+
+    /// Returns fewer than `ENTRIES_MAX` entries only at the end of the directory.
+    async fn list(&self, dir: &Dinode, mut after: u64) -> Result<Vec<DirEntry>, FsError> {
+        check_directory(dir)?;
+        let mut entries = Vec::new();
+        while entries.len() < ENTRIES_MAX {
+            let batch = scan::list(&self.volume, dir, after, ENTRIES_MAX).await?;
+            let Some(last) = batch.last() else { break };
+            after = last.cookie;
+            entries.extend(batch);
+        }
+        entries.truncate(ENTRIES_MAX);
+        Ok(entries)
+    }
+
+    async fn look_up(&self, parent: InodeNo, name: &[u8]) -> Result<Reply, FsError> {
+        let volume = &self.volume;
+        let (_guard, dir) = volume.lock_inode(parent, Mode::Shared).await?;
+        check_directory(&dir)?;
+        let link = match find(volume, &dir, name).await {
+            _ if !is_ordinary(name) => return Ok(Reply::Refused),
+            Err(FsError::NotFound) => return Ok(Reply::NotFound),
+            found => found?,
+        };
+        let Some(guard) = volume.glocks.lock_if_granted(Name::inode(link.ino), Mode::Shared).await? else {
+            return Ok(Reply::Entry { link, stat: Vec::new() });
+        };
+        let dinode = volume.dinode(link.ino).await?;
+        check_target(&link, &dinode)?;
+        guard.mark_known_to_peer();
+        Ok(Reply::Entry { link, stat: glimpse::encode(volume, &dinode) })
+    }
+
+    async fn apply(
+        &self,
+        call: &Arc<dyn IncomingCall>,
+        (ino, change): (InodeNo, Change<'_>),
+        id: CallId,
+        caller: Caller,
+    ) -> Reply {
+        let volume = &self.volume;
+        let slot = id.fits(volume.block_size()).then(|| self.shipping.served.claim(id.slot));
+        let Some(_slot) = slot.flatten() else { return Reply::Refused };
+        let served = Arc::new(ServedChange {
+            call: Arc::clone(call),
+            id,
+            uid: caller.uid,
+            cached_source: if let Change::Rename { cached_source, .. } = change { cached_source } else { None },
+            outcome: OnceLock::new(),
+            transaction: OnceLock::new(),
+        });
+        match self.holds(ino, Mode::Shared).await {
+            Ok(true) => {}
+            Ok(false) => return Reply::Moved,
+            Err(_) => return Reply::Refused,
+        }
+        let attempts = self.bounded(volume.restart_if_contended(|| Box::pin(self.run_shipped(ino, change, caller))));
+        let result = served::serving(&served, pin!(attempts)).await;
+        let Some(outcome) = served.outcome.get() else {
+            return self.reply_or_refusal(self.confirm_failure(ino, change, result).await);
+        };
+        self.handle_error(&result);
+        let Some(transaction) = served.transaction.get() else { return Reply::Unknown };
+        let transaction = if mutant!(ShippedChangeBeforeCommit) { 0 } else { *transaction };
+        let committed = volume.journal.flush_in_group(transaction).await;
+        self.handle_error(&committed);
+        if committed.is_ok() { Reply::Done(*outcome) } else { Reply::Unknown }
+    }
+
+    async fn run_shipped(&self, ino: InodeNo, change: Change<'_>, caller: Caller) -> Result<(), FsError> {
+        let volume = &self.volume;
+        match change {
+            Change::Write { offset, data } => {
+                let flags = WriteFlags { append: offset.is_none(), ..WriteFlags::default() };
+                ops::data::write(volume, ino, offset.unwrap_or(0), data, flags, caller).await.map(drop)
+            }
+            Change::Create { name, permissions } if is_ordinary(name) => {
+                let new = New::Node { kind: FileKind::Regular, rdev: (0, 0) };
+                self.forget(ops::create::create(volume, ino, name, permissions, caller, new).await?.ino, 1);
+                Ok(())
+            }
+            Change::Unlink { name } => ops::unlink::unlink(volume, ino, name).await,
+            Change::Rename { from, name, new_name, replaces, .. } if is_ordinary(name) && is_ordinary(new_name) => {
+                let (from, to) = (EntryLocation { dir: from, name }, EntryLocation { dir: ino, name: new_name });
+                let mode = if replaces { RenameMode::Replace } else { RenameMode::NoReplace };
+                ops::rename::rename(volume, from, to, mode, caller).await
+            }
+            _ => Err(FsError::Invalid("not the name of an ordinary entry")),
+        }
+    }
+
+    /// The reply to a change that has had no effect. The directory entries that have made it fail are durable first.
+    async fn confirm_failure(
+        &self,
+        ino: InodeNo,
+        change: Change<'_>,
+        result: Result<(), FsError>,
+    ) -> Result<Reply, FsError> {
+        let reply = match result {
+            Err(FsError::NotFound) => Reply::NotFound,
+            Err(FsError::Exists) => Reply::Exists,
+            result => return result.map(|()| Reply::Refused),
+        };
+        let journal = &self.volume.journal;
+        let other = if let Change::Rename { from, .. } = change { from } else { ino };
+        journal.flush_in_group(journal.last_change(ino).max(journal.last_change(other))).await?;
+        Ok(reply)
+    }
+
+    /// The session of this call is current, so that of the change has ended, or the change has had its reply. Unless it
+    /// holds its slot now, it can no longer take effect.
+    async fn show_receipt(&self, call: &dyn IncomingCall, jid: u32, id: CallId) -> Result<Reply, FsError> {
+        let journal = &self.volume.journal;
+        let slot = (jid == journal.jid() && call.is_current()).then(|| self.shipping.served.claim(id.slot));
+        let Some(_slot) = slot.flatten() else { return Ok(Reply::Unknown) };
+        let Some((outcome, transaction)) = journal.receipt(id) else { return Ok(Reply::NotFound) };
+        journal.flush(transaction).await?;
+        Ok(Reply::Done(outcome))
+    }
+}

@@ -1,0 +1,75 @@
+//! The interface through which nodes ship operations to each other. Requests and replies are opaque bytes here.
+
+use futures_util::future::BoxFuture;
+
+use super::service::Name;
+use crate::format::log::Writer;
+
+/// The longest request or reply.
+pub const MESSAGE_BYTES_MAX: usize = 62 << 10;
+
+/// An incarnation of this node and one of a peer. The session ends when either stops being a member.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Session {
+    /// This node.
+    pub own: Writer,
+    /// The peer.
+    pub peer: Writer,
+}
+
+impl Session {
+    /// The session between two incarnations.
+    #[must_use]
+    pub const fn new(own: Writer, peer: Writer) -> Self {
+        Self { own, peer }
+    }
+}
+
+/// The peer that holds a glock.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Holder {
+    /// A member that serves calls.
+    Server(Session),
+    /// A member that runs a release without calls.
+    Older,
+    /// There is none, or several, or a failed node.
+    Unknown,
+}
+
+/// The result of a call.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Delivery {
+    /// The peer's reply. It is empty if the peer had too many calls to accept this one.
+    Reply(Vec<u8>),
+    /// The session had ended, so the request was not sent.
+    Unsent,
+    /// The session has ended after the request was sent.
+    Lost,
+}
+
+/// Carries calls between the members of the cluster.
+pub trait CallChannel: Send + Sync {
+    /// Asks the lock manager for the only peer that holds `name`.
+    fn holder(&self, name: Name) -> BoxFuture<'_, Holder>;
+
+    /// Sends a request about the glock `name`, and waits for the reply or for the end of the session.
+    fn call<'a>(&'a self, session: Session, name: Name, request: &'a [u8]) -> BoxFuture<'a, Delivery>;
+
+    /// Waits for the next call from a peer. It is safe to cancel.
+    fn next_call(&self) -> BoxFuture<'_, Box<dyn IncomingCall>>;
+}
+
+/// A call from a peer.
+pub trait IncomingCall: Send + Sync {
+    /// The request.
+    fn request(&self) -> &[u8];
+
+    /// Whether the session of the call still exists. If so, no lock of the requester has passed to another node.
+    fn is_current(&self) -> bool;
+
+    /// Sends the reply.
+    fn reply(&self, reply: &[u8]);
+}

@@ -1,0 +1,103 @@
+//! Marks an operation as a peer's shipped change, so that the code which also serves local programs can tell.
+//!
+//! As in [`crate::interrupt`], the state is kept in a thread-local variable while the operation is polled.
+
+use std::cell::RefCell;
+use std::pin::Pin;
+use std::sync::{Arc, OnceLock};
+
+use parking_lot::Mutex;
+
+use super::calls::IncomingCall;
+use super::service::{Kind, Mode, Name};
+use super::{GlockGuard, Glocks};
+use crate::error::FsError;
+use crate::format::receipt::{CallId, Outcome};
+
+/// A peer's change that this node is executing.
+pub(crate) struct ServedChange {
+    pub(crate) call: Arc<dyn IncomingCall>,
+    pub(crate) id: CallId,
+    /// The user of the requesting process.
+    pub(crate) uid: u32,
+    /// For a rename, the inode that the requester's kernel has cached as the source.
+    pub(crate) cached_source: Option<u64>,
+    /// Set when the operation is about to apply its transaction.
+    pub(crate) outcome: OnceLock<Outcome>,
+    /// Set when it has done so.
+    pub(crate) transaction: OnceLock<u64>,
+}
+
+thread_local! {
+    static CURRENT: RefCell<Option<Arc<ServedChange>>> = const { RefCell::new(None) };
+}
+
+/// Restores the thread's previous state when it is dropped.
+struct Polling(Option<Arc<ServedChange>>);
+
+impl Drop for Polling {
+    fn drop(&mut self) {
+        CURRENT.set(self.0.take());
+    }
+}
+
+/// Runs `operation` for a peer.
+pub(crate) fn serving<F: Future>(
+    change: &Arc<ServedChange>,
+    mut operation: Pin<&mut F>,
+) -> impl Future<Output = F::Output> {
+    std::future::poll_fn(move |context| {
+        let _polling = Polling(CURRENT.replace(Some(Arc::clone(change))));
+        operation.as_mut().poll(context)
+    })
+}
+
+/// The peer's change that the current operation executes.
+pub(crate) fn current() -> Option<Arc<ServedChange>> {
+    CURRENT.with_borrow(Clone::clone)
+}
+
+pub(crate) fn is_serving() -> bool {
+    CURRENT.with_borrow(Option::is_some)
+}
+
+/// Whether the current operation locks an inode in order to change it for a peer.
+pub(super) fn changes_inode(name: Name, mode: Mode) -> bool {
+    mode == Mode::Exclusive && name.kind == Kind::Inode && is_serving()
+}
+
+impl ServedChange {
+    /// Decides that the change takes effect. The caller holds its glocks, so it precedes whatever other nodes do once
+    /// the requester has failed and lost its file locks. After the session, the requester relies on the receipt.
+    pub(crate) fn approve(&self, glocks: &Glocks, outcome: Outcome) -> Result<(), FsError> {
+        let is_current = self.call.is_current() && glocks.is_lease_valid();
+        if !is_current && !mutant!(LateCallExecuted) {
+            return Err(FsError::Unanswered);
+        }
+        self.outcome.set(outcome).map_err(|_| FsError::Bug("a shipped change needs a second transaction"))
+    }
+}
+
+impl Glocks {
+    /// Locks an inode exclusively for a peer's change. The local kernel does not see that change, so its caches are
+    /// invalidated as for a demotion. Without `queues`, returns `None` instead of waiting for local operations.
+    pub(super) async fn lock_for_peer(&self, name: Name, queues: bool) -> Result<Option<GlockGuard<'_>>, FsError> {
+        let keep = if mutant!(ShippedChangeKeepsCache) { Mode::Shared } else { Mode::Unlocked };
+        let mut invalidation = self.begin_invalidation(name, keep);
+        loop {
+            invalidation.taken_back().await;
+            let guard = if queues {
+                Some(self.lock_as(name, Mode::Exclusive, Mode::Exclusive).await?)
+            } else {
+                self.try_lock_as(name, Mode::Exclusive, Mode::Exclusive, true).await?
+            };
+            let Some(mut guard) = guard else { return Ok(None) };
+            // The hold policy judges a node by its own programs.
+            guard.yield_to_peers();
+            if invalidation.is_complete() {
+                guard.invalidation = Some(Box::new(Mutex::new(invalidation)));
+                return Ok(Some(guard));
+            }
+        }
+    }
+}

@@ -1,0 +1,206 @@
+//! Carries the filesystem's calls between members, and matches the replies to them.
+//!
+//! A message consists of the filesystem's bytes, a tag (u64, little-endian) and the type of the frame.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use cluster::epoch::Epoch;
+use cluster::id::Tick;
+use fs_core::format::log::Writer;
+use fs_core::glock::calls::{CallChannel, Delivery, Holder, IncomingCall, MESSAGE_BYTES_MAX, Session};
+use fs_core::glock::service::Name;
+use futures_util::future::BoxFuture;
+use parking_lot::Mutex;
+use tokio::sync::{Notify, oneshot};
+
+use super::locks::{ClusterLocks, WARN_INTERVAL, writer};
+use super::member::{Member, WeakMember};
+use crate::engine::frame::{CALL, REPLY};
+
+/// The most calls of peers that wait for the filesystem. Further ones get an empty reply.
+const QUEUED_MAX: usize = 128;
+
+const _: () = assert!(MESSAGE_BYTES_MAX + size_of::<u64>() < transport::link::MESSAGE_BYTES_MAX);
+
+/// The calls in flight, in both directions.
+#[derive(Default)]
+pub(super) struct Calls {
+    state: Mutex<State>,
+    arrived: Notify,
+}
+
+#[derive(Default)]
+struct State {
+    last_tag: u64,
+    pending: BTreeMap<u64, PendingCall>,
+    queued: VecDeque<PeerCall>,
+    has_ended: bool,
+}
+
+struct PendingCall {
+    session: Session,
+    name: Name,
+    since: Tick,
+    reply: oneshot::Sender<Vec<u8>>,
+}
+
+struct PeerCall {
+    member: WeakMember,
+    session: Session,
+    tag: u64,
+    request: Vec<u8>,
+}
+
+/// Forgets a call when its requester stops waiting.
+struct PendingGuard<'a>(&'a Calls, u64);
+
+impl Drop for PendingGuard<'_> {
+    fn drop(&mut self) {
+        self.0.state.lock().pending.remove(&self.1);
+    }
+}
+
+fn encode(bytes: &[u8], tag: u64, kind: u8) -> Vec<u8> {
+    [bytes, &tag.to_le_bytes(), &[kind]].concat()
+}
+
+fn writer_of(node: dlm::NodeId) -> Writer {
+    Writer { slot: node.slot.into(), generation: node.generation }
+}
+
+fn node_of(writer: Writer) -> dlm::NodeId {
+    dlm::NodeId { slot: writer.slot.try_into().unwrap_or(u16::MAX), generation: writer.generation }
+}
+
+fn exists_in(session: Session, epoch: &Epoch) -> bool {
+    [session.own, session.peer].iter().all(|end| epoch.members.iter().any(|node| writer(*node) == *end))
+}
+
+fn exists(session: Session, member: &Member) -> bool {
+    member.inspect(|node| exists_in(session, node.membership().epoch()))
+}
+
+impl Calls {
+    /// Handles a call or a reply from the peer `from`.
+    pub(super) fn receive(&self, member: &Member, own: dlm::NodeId, from: dlm::NodeId, message: &[u8]) {
+        let Some((&kind, rest)) = message.split_last() else { return };
+        let Some((bytes, tag)) = rest.split_last_chunk() else { return };
+        let (session, tag) = (Session::new(writer_of(own), writer_of(from)), u64::from_le_bytes(*tag));
+        let mut state = self.state.lock();
+        if kind == REPLY {
+            let is_expected = state.pending.get(&tag).is_some_and(|call| call.session == session);
+            if let Some(call) = is_expected.then(|| state.pending.remove(&tag)).flatten() {
+                drop(state);
+                call.reply.send(bytes.to_vec()).ok();
+            }
+            return;
+        }
+        let call = PeerCall { member: member.downgrade(), session, tag, request: bytes.to_vec() };
+        if state.queued.len() >= QUEUED_MAX || state.has_ended {
+            drop(state);
+            return call.reply(&[]);
+        }
+        state.queued.push_back(call);
+        drop(state);
+        self.arrived.notify_one();
+    }
+
+    /// Ends the waits of the sessions that `epoch` has ended.
+    pub(super) fn enter_epoch(&self, epoch: &Epoch) {
+        self.state.lock().pending.retain(|_, call| exists_in(call.session, epoch));
+    }
+
+    /// Ends all waits, because this incarnation has been evicted.
+    pub(super) fn end_sessions(&self) {
+        self.state.lock().pending.clear();
+    }
+
+    /// As `end_sessions`, and refuses all further calls.
+    pub(super) fn end(&self) {
+        self.state.lock().has_ended = true;
+        self.end_sessions();
+    }
+
+    /// The glock and the start of each call that waits for its reply.
+    pub(super) fn waits(&self) -> Vec<(Name, Tick)> {
+        self.state.lock().pending.values().map(|call| (call.name, call.since)).collect()
+    }
+
+    async fn call(&self, member: &Member, session: Session, name: Name, request: &[u8]) -> Delivery {
+        let (sender, mut reply) = oneshot::channel();
+        let tag = {
+            let mut state = self.state.lock();
+            if state.has_ended {
+                return Delivery::Unsent;
+            }
+            state.last_tag += 1;
+            let tag = state.last_tag;
+            state.pending.insert(tag, PendingCall { session, name, since: member.now(), reply: sender });
+            tag
+        };
+        let _pending = PendingGuard(self, tag);
+        // An epoch that ends the session after this check finds the call.
+        let is_sendable = request.len() <= MESSAGE_BYTES_MAX && exists(session, member);
+        if !is_sendable || !member.send_call(node_of(session.own), node_of(session.peer), encode(request, tag, CALL)) {
+            return Delivery::Unsent;
+        }
+        loop {
+            if let Some(reply) = member.clock().timeout(WARN_INTERVAL, &mut reply).await {
+                return reply.map_or(Delivery::Lost, Delivery::Reply);
+            }
+            tracing::warn!(lock = %name, node = %node_of(session.peer), "the holder of a lock has not replied; see 'lunfs status'");
+        }
+    }
+}
+
+impl CallChannel for ClusterLocks {
+    fn holder(&self, name: Name) -> BoxFuture<'_, Holder> {
+        Box::pin(async move {
+            let (&[holder], Ok(member)) = (self.holders(name).await.as_slice(), self.member()) else {
+                return Holder::Unknown;
+            };
+            let found = |locks: &dlm::Lockspace| match locks.serves_calls(holder)? {
+                true => Some(Holder::Server(Session::new(writer_of(locks.me()), writer_of(holder)))),
+                false => Some(Holder::Older),
+            };
+            member.inspect(|node| node.locks().and_then(found)).unwrap_or(Holder::Unknown)
+        })
+    }
+
+    fn call<'a>(&'a self, session: Session, name: Name, request: &'a [u8]) -> BoxFuture<'a, Delivery> {
+        Box::pin(async move {
+            match self.member() {
+                Ok(member) => self.calls.call(&member, session, name, request).await,
+                Err(_) => Delivery::Unsent,
+            }
+        })
+    }
+
+    fn next_call(&self) -> BoxFuture<'_, Box<dyn IncomingCall>> {
+        Box::pin(async move {
+            loop {
+                let next = self.calls.state.lock().queued.pop_front();
+                if let Some(call) = next {
+                    return Box::new(call) as Box<dyn IncomingCall>;
+                }
+                self.calls.arrived.notified().await;
+            }
+        })
+    }
+}
+
+impl IncomingCall for PeerCall {
+    fn request(&self) -> &[u8] {
+        &self.request
+    }
+
+    fn is_current(&self) -> bool {
+        self.member.upgrade().is_some_and(|member| exists(self.session, &member))
+    }
+
+    fn reply(&self, reply: &[u8]) {
+        if let Some(member) = self.member.upgrade() {
+            member.send_call(node_of(self.session.own), node_of(self.session.peer), encode(reply, self.tag, REPLY));
+        }
+    }
+}
