@@ -17,6 +17,10 @@ pub trait CallerCredentials: std::fmt::Debug + Send + Sync {
     fn uid(&self) -> Option<u32> {
         None
     }
+    /// The calling thread, if it is known.
+    fn thread(&self) -> Option<u32> {
+        None
+    }
     /// The only inode number for which `may_move` is true, if there is such a restriction.
     fn cached_target(&self, _directory: InodeNo, _name: &[u8]) -> Option<u64> {
         None

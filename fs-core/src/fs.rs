@@ -456,9 +456,9 @@ impl Fs {
     /// # Errors
     /// As [`ops::data::read`].
     pub fn read(&self, ino: InodeNo, offset_bytes: u64, len_bytes: u32) -> OpFuture<'_, ReadData> {
-        boxed(
-            move || async move { self.checked(ops::data::read(&self.volume, ino, offset_bytes, len_bytes).await).await },
-        )
+        boxed(move || async move {
+            self.checked_read(ops::data::read(&self.volume, ino, offset_bytes, len_bytes).await).await
+        })
     }
 
     /// As [`Fs::read`], for a page cache that keeps the data until it is invalidated. With `changes`, the cache may
@@ -468,7 +468,7 @@ impl Fs {
     /// As [`ops::data::read`].
     pub fn read_pages(&self, ino: InodeNo, offset_bytes: u64, len_bytes: u32, changes: bool) -> OpFuture<'_, ReadData> {
         boxed(move || async move {
-            self.checked(ops::data::read_pages(&self.volume, ino, offset_bytes, len_bytes, changes).await).await
+            self.checked_read(ops::data::read_pages(&self.volume, ino, offset_bytes, len_bytes, changes).await).await
         })
     }
 

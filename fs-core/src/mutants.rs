@@ -125,12 +125,8 @@ mutant::declare! {
         ShippedChangeBeforeCommit,
         /// The server replies to a lookup before the entry's commit.
         ShippedLookupBeforeCommit,
-        /// A demotion writes a shipped change in place, without its receipt.
-        ShippedChangeInPlace,
         /// The server leaves its kernel's caches as they are.
         ShippedChangeKeepsCache,
-        /// The requester's kernel may cache the result of a shipped lookup.
-        ShippedLookupCached,
         /// A shipped lookup references an inode without its iopen glock.
         ShippedLookupWithoutIopen,
         /// The server applies a change after its session has ended.
@@ -139,6 +135,12 @@ mutant::declare! {
         ReceiptIgnored,
         /// A requester reads the receipts of a journal whose glock is not free.
         ReceiptReadBeforeReplay,
+    }
+
+    /// Correct behaviour that makes rare paths frequent.
+    SWITCHES {
+        /// A node ships after any turn with a change, and keeps doing so.
+        EagerShipping,
     }
 }
 

@@ -25,7 +25,7 @@ use crate::glock::served::{self, ServedChange};
 use crate::glock::service::{Kind, Name};
 use crate::glock::{GlockGuard, restart};
 use crate::journal::change::{Change, ChangedBlock, DataBlock, LogClass};
-use crate::journal::receipts::EntryHash;
+use crate::journal::entries::EntryHash;
 use crate::quota::charge::{self, InodeCharge, Postings};
 use crate::quota::reservation::QuotaReservation;
 use crate::quota::{QuotaId, QuotaRecord};
@@ -516,7 +516,7 @@ impl<'v> Stage<'v> {
         if let Some((served, _)) = &self.served {
             served.transaction.set(number).ok();
         }
-        self.entries.iter().for_each(|entry| self.volume.journal.note_entry_change(*entry, number));
+        self.entries.iter().for_each(|entry| self.volume.journal.entry_changes.note(*entry, number));
         if let Some(reservation) = charge {
             reservation.mark_applied();
         }

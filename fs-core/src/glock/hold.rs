@@ -151,6 +151,10 @@ impl HoldPolicy {
         self.update(name, begin).is_some()
     }
 
+    pub(super) fn restore_credit(&self, name: Name) {
+        self.update(name, |history| history.credit = Some(CREDIT_MAX));
+    }
+
     /// Whether the node has recently reacquired `name` after a peer's request.
     pub(super) fn is_contended(&self, name: Name, now: Duration) -> bool {
         let began = self.update(name, |history| history.turn.as_ref().map(|turn| turn.began)).flatten();

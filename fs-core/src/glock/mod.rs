@@ -410,6 +410,12 @@ impl Glocks {
         }
         drop(state);
         if mode == Mode::Exclusive && self.is_shared {
+            // Without credit the turn would be short, and so look light.
+            if glock.name.kind == Kind::Inode
+                && InodeNo::new(glock.name.number).is_some_and(|ino| self.routes.is_probing(ino))
+            {
+                self.hold_policy.restore_credit(glock.name);
+            }
             self.demote_queue.on_exclusive_grant(glock.name);
         }
         Ok(Some(guard))

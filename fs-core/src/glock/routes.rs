@@ -1,9 +1,13 @@
 //! Decides whether this node ships its operations on an inode to the holder of the glock, or takes the glock.
 //!
 //! A shipped change takes a round trip and a commit, so a node that makes many changes in a row is faster with the
-//! glock. The rule: **a node ships after two consecutive turns with few changes.** It cannot tell from shipped calls
-//! that its programs have become busier, so it takes another turn after a number of changes. It also stops shipping
-//! once it mostly reads, because a shared grant lets it cache.
+//! glock. The rule: **a node ships after two consecutive turns with few changes.**
+//!
+//! * Shipped calls do not show how many changes the node's programs could make. Changes that follow each other without
+//!   a pause therefore use up a *budget*, and the node then takes a turn to find out. If that turn is light too, the
+//!   next budget is larger. One thread that never pauses uses it up quickly.
+//! * A node that mostly reads stops shipping, because a shared grant lets it cache. So does a node that keeps
+//!   needing the glock for other operations.
 
 use std::time::Duration;
 
@@ -17,12 +21,20 @@ use crate::types::InodeNo;
 const ROUTES_MAX: usize = 4096;
 /// A turn is *light* unless it has this many changes, and one for each write latency of the disk.
 const BUSY_CHANGES_MIN: u32 = 4;
-/// On a fast disk, the network limits shipping.
-const LATENCY_MIN: Duration = Duration::from_micros(500);
+/// On a faster disk, round trips limit shipping, and turns are cheap.
+const LATENCY_MIN: Duration = Duration::from_micros(1500);
 const LIGHT_TURNS_MIN: u32 = 2;
-/// The changes between two turns. The number doubles with each further light turn.
-const CHANGES_MIN: u32 = 64;
+/// A node stops shipping after this many turns in a row, each of which followed fewer shipped changes.
+const WASTED_TURNS_MAX: u32 = 4;
+const USEFUL_CHANGES_MIN: u32 = 4;
+/// A gap between two calls is a pause if it takes this fraction of the time between two changes.
+const PAUSE_FRACTION: u32 = 4;
+/// The first budget, in changes, and how often it doubles.
+const BUDGET_MIN: u32 = 256;
 const DOUBLINGS_MAX: u32 = 3;
+/// After this many changes of one thread without a pause, each further one costs `BUSY_THREAD_COST`.
+const BUSY_THREAD_CHANGES: u32 = 6;
+const BUSY_THREAD_COST: u32 = 64;
 /// The writes to a file that a shipped create has made. A larger file is faster with its glock.
 const NEW_FILE_WRITES: u32 = 2;
 /// Each shipped change pays for this many reads, and a node saves up for at most two changes.
@@ -36,102 +48,168 @@ pub(crate) struct Server {
     pub(crate) jid: u32,
 }
 
-/// What an operation does to the inode.
+/// What an operation does to its inodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Access {
     Read,
-    Change,
+    /// The host may not know the requesting thread.
+    Change {
+        thread: Option<u32>,
+    },
 }
 
 #[derive(Debug, Default)]
 struct Route {
+    /// Zero for a file that a shipped create has made.
     light_turns: u32,
     /// When a program of this node last changed the inode.
     changed_at: Duration,
-    changes_left: u32,
+    budget: u32,
+    doublings: u32,
     reads_left: u32,
+    /// The changes since the last turn.
+    shipped: u32,
+    wasted_turns: u32,
     /// Shipping has not paid, or the holder has refused it.
     avoided_until: Duration,
     server: Option<Server>,
 }
 
+impl Route {
+    fn admits(&self, access: Access, now: Duration) -> bool {
+        let left = if access == Access::Read { self.reads_left } else { self.budget };
+        let is_recent = now.saturating_sub(self.changed_at) < CONTENDED_FOR;
+        left > 0 && (is_recent && now >= self.avoided_until || mutant!(EagerShipping))
+    }
+
+    fn count_read(&mut self, now: Duration) {
+        self.reads_left = self.reads_left.saturating_sub(1);
+        if self.reads_left == 0 {
+            self.avoided_until = now + CONTENDED_FOR;
+        }
+    }
+
+    fn count_change(&mut self, cost: u32, now: Duration) {
+        self.budget = self.budget.saturating_sub(if self.light_turns == 0 { 1 } else { cost });
+        self.reads_left = (self.reads_left + READS_PER_CHANGE).min(2 * READS_PER_CHANGE);
+        self.changed_at = now;
+        self.shipped = self.shipped.saturating_add(1);
+    }
+}
+
+/// How closely this node's calls follow each other.
+#[derive(Default)]
+struct Pace {
+    /// When a call last began, or a wait last ended.
+    called_at: Duration,
+    /// When the last change began, and the longest gap since.
+    changed_at: Duration,
+    longest_gap: Duration,
+    /// The thread of the last change, and the number of its changes in a row.
+    thread: Option<u32>,
+    run: u32,
+}
+
+impl Pace {
+    /// The part of the budget that a change uses.
+    fn cost_of_change(&mut self, thread: Option<u32>, now: Duration) -> u32 {
+        let interval = now.saturating_sub(std::mem::replace(&mut self.changed_at, now));
+        let has_paused = std::mem::take(&mut self.longest_gap) > interval / PAUSE_FRACTION;
+        let continues_run = !has_paused && thread.is_some() && thread == self.thread;
+        (self.thread, self.run) = (thread, if continues_run { self.run.saturating_add(1) } else { 1 });
+        if self.run > BUSY_THREAD_CHANGES { BUSY_THREAD_COST } else { (!has_paused).into() }
+    }
+}
+
 /// The inodes that this node has recently changed in competition with peers.
-pub(crate) struct Routes(Mutex<BoundedMap<InodeNo, Route>>);
+pub(crate) struct Routes(Mutex<State>);
+
+struct State {
+    routes: BoundedMap<InodeNo, Route>,
+    pace: Pace,
+}
 
 impl Default for Routes {
     fn default() -> Self {
-        Self(Mutex::new(BoundedMap::new(ROUTES_MAX)))
+        Self(Mutex::new(State { routes: BoundedMap::new(ROUTES_MAX), pace: Pace::default() }))
     }
 }
 
 impl Routes {
     fn update<T>(&self, ino: InodeNo, change: impl FnOnce(&mut Route) -> T) -> Option<T> {
-        self.0.lock().get_mut(ino).map(change)
+        self.0.lock().routes.get_mut(ino).map(change)
     }
 
     /// Records a turn with changes, whose demotion has just ended.
     pub(crate) fn note_turn(&self, ino: InodeNo, turn: &TurnSummary, write_latency: Duration) {
         let busy_length = write_latency.max(LATENCY_MIN).saturating_mul(turn.changes);
         let is_light = turn.changes < BUSY_CHANGES_MIN || turn.length > busy_length;
-        let mut routes = self.0.lock();
+        let routes = &mut self.0.lock().routes;
         let before = routes.remove(ino).unwrap_or_default();
-        let continues = turn.began.saturating_sub(before.changed_at) < CONTENDED_FOR;
-        let light_turns =
-            if is_light { before.light_turns.saturating_mul(continues.into()).saturating_add(1) } else { 0 };
-        let route = match light_turns.checked_sub(LIGHT_TURNS_MIN) {
-            Some(further) => Route {
-                changes_left: CHANGES_MIN << further.min(DOUBLINGS_MAX),
-                reads_left: READS_PER_CHANGE,
-                ..Route::default()
-            },
-            None => Route::default(),
-        };
-        routes.insert(
-            ino,
-            Route { light_turns, changed_at: turn.worked_at, avoided_until: before.avoided_until, ..route },
-        );
+        let mut route = Route { changed_at: turn.worked_at, avoided_until: before.avoided_until, ..Route::default() };
+        if is_light && turn.began.saturating_sub(before.changed_at) < CONTENDED_FOR {
+            let has_used_up_budget = before.light_turns >= LIGHT_TURNS_MIN && before.budget == 0;
+            route.doublings = DOUBLINGS_MAX.min(before.doublings + u32::from(has_used_up_budget));
+            route.light_turns = before.light_turns;
+            let was_shipping = before.light_turns >= LIGHT_TURNS_MIN && turn.began >= before.avoided_until;
+            if was_shipping && before.shipped < USEFUL_CHANGES_MIN {
+                route.wasted_turns = before.wasted_turns + 1;
+            }
+        }
+        if route.wasted_turns == WASTED_TURNS_MAX {
+            (route.wasted_turns, route.avoided_until) = (0, turn.began + CONTENDED_FOR);
+        }
+        route.light_turns = route.light_turns.saturating_add(is_light.into());
+        if route.light_turns >= LIGHT_TURNS_MIN || mutant!(EagerShipping) {
+            (route.budget, route.reads_left) = (BUDGET_MIN << route.doublings, READS_PER_CHANGE);
+        }
+        routes.insert(ino, route);
     }
 
     /// Records that `server` has created the file `ino` for this node.
     pub(crate) fn note_new_file(&self, ino: InodeNo, server: Server, now: Duration) {
         let route = Route {
             changed_at: now,
-            changes_left: NEW_FILE_WRITES,
+            budget: NEW_FILE_WRITES,
             reads_left: READS_PER_CHANGE,
             server: Some(server),
             ..Route::default()
         };
-        self.0.lock().insert(ino, route);
+        self.0.lock().routes.insert(ino, route);
     }
 
     /// Whether the node may ship operations on `ino`, now or after its current turn.
     pub(crate) fn is_known(&self, ino: InodeNo) -> bool {
-        self.0.lock().get(ino).is_some()
+        self.0.lock().routes.get(ino).is_some()
     }
 
-    /// Whether to ship an operation, which is then counted.
-    pub(crate) fn admit(&self, ino: InodeNo, access: Access, now: Duration) -> bool {
-        let admit = |route: &mut Route| {
-            if now < route.avoided_until || now.saturating_sub(route.changed_at) >= CONTENDED_FOR {
-                return false;
+    /// Whether the node has used up its budget for `ino`, and so takes a turn.
+    pub(super) fn is_probing(&self, ino: InodeNo) -> bool {
+        self.update(ino, |route| route.light_turns >= LIGHT_TURNS_MIN && route.budget == 0) == Some(true)
+    }
+
+    /// Whether to ship an operation on `inodes`, which is then counted.
+    pub(crate) fn admit(&self, inodes: &[InodeNo], access: Access, now: Duration) -> bool {
+        let State { routes, pace } = &mut *self.0.lock();
+        if !inodes.iter().all(|ino| routes.get(*ino).is_some_and(|route| route.admits(access, now))) {
+            return false;
+        }
+        pace.longest_gap = pace.longest_gap.max(now.saturating_sub(pace.called_at));
+        pace.called_at = now;
+        let cost = if let Access::Change { thread } = access { Some(pace.cost_of_change(thread, now)) } else { None };
+        for ino in inodes {
+            match (routes.get_mut(*ino), cost) {
+                (Some(route), Some(cost)) => route.count_change(cost, now),
+                (Some(route), None) => route.count_read(now),
+                (None, _) => {}
             }
-            match access {
-                Access::Read if route.reads_left > 0 => {
-                    route.reads_left -= 1;
-                    if route.reads_left == 0 {
-                        route.avoided_until = now + CONTENDED_FOR;
-                    }
-                }
-                Access::Change if route.changes_left > 0 => {
-                    route.changes_left -= 1;
-                    route.reads_left = (route.reads_left + READS_PER_CHANGE).min(2 * READS_PER_CHANGE);
-                    route.changed_at = now;
-                }
-                _ => return false,
-            }
-            true
-        };
-        self.update(ino, admit) == Some(true)
+        }
+        true
+    }
+
+    /// Records the end of a call or of a read, whose duration is no pause of the program.
+    pub(crate) fn note_wait_ended(&self, now: Duration) {
+        self.0.lock().pace.called_at = now;
     }
 
     /// Makes the node take the glock for a while.
@@ -155,7 +233,7 @@ mod tests {
     const INO: InodeNo = InodeNo::FIRST;
     const MS: Duration = Duration::from_millis(1);
 
-    /// Records turns of 10 ms that begin at these milliseconds, on a disk with a latency of 1 ms.
+    /// Records turns of 10 ms that begin at these milliseconds, on a fast disk.
     fn after_turns(turns: &[(u32, u32)]) -> Routes {
         let routes = Routes::default();
         for &(began, changes) in turns {
@@ -165,26 +243,47 @@ mod tests {
         routes
     }
 
-    fn admitted(routes: &Routes, access: Access, at_ms: u32) -> usize {
-        (0..10_000).take_while(|_| routes.admit(INO, access, MS * at_ms)).count()
+    /// Counts the operations that are admitted from 2.1 s on, `gap` apart.
+    fn admitted(routes: &Routes, access: Access, gap: Duration) -> usize {
+        (0..5000).take_while(|count| routes.admit(&[INO], access, MS * 2100 + gap * *count)).count()
     }
+
+    const CHANGE: Access = Access::Change { thread: None };
+    const LIGHT: &[(u32, u32)] = &[(2000, 2), (2050, 6)];
 
     #[test]
     fn only_consecutive_light_turns_lead_to_shipping() {
-        let changes = |turns| admitted(&after_turns(turns), Access::Change, 2100);
-        assert_eq!(changes(&[(2000, 2)]), 0);
-        assert_eq!(changes(&[(2000, 2), (2050, 2)]), 64);
-        assert_eq!(changes(&[(2000, 2), (2020, 2), (2050, 9)]), 128);
-        assert_eq!(changes(&[(2000, 2), (2020, 2), (2050, 10)]), 0, "the last turn is busy");
-        assert_eq!(changes(&[(0, 2), (2050, 2)]), 0, "the turns are far apart");
-        assert_eq!(changes(&[(0, 2), (50, 2)]), 0, "the turns are long ago");
+        let ships = |turns| admitted(&after_turns(turns), CHANGE, MS) > 0;
+        assert!(ships(LIGHT));
+        assert!(!ships(&[(2000, 2)]));
+        assert!(!ships(&[(2000, 2), (2020, 2), (2050, 7)]), "the last turn is busy");
+        assert!(!ships(&[(0, 2), (2050, 2)]), "the turns are far apart");
+        assert!(!ships(&[(0, 2), (50, 2)]), "the turns are long ago");
+    }
+
+    /// The first change follows a pause, and is free.
+    #[test]
+    fn only_changes_without_a_pause_use_up_the_budget() {
+        assert_eq!(admitted(&after_turns(LIGHT), CHANGE, MS), 5000);
+        assert_eq!(admitted(&after_turns(LIGHT), Access::Change { thread: Some(7) }, Duration::ZERO), 10);
+        let routes = after_turns(LIGHT);
+        assert_eq!(admitted(&routes, CHANGE, Duration::ZERO), 257);
+        routes.note_turn(INO, &TurnSummary { began: MS * 2100, length: MS, worked_at: MS * 2100, changes: 1 }, MS);
+        assert_eq!(admitted(&routes, CHANGE, Duration::ZERO), 512);
+    }
+
+    #[test]
+    fn a_node_that_keeps_needing_the_glock_stops_shipping() {
+        let turns = Vec::from_iter((0..6).map(|turn| (2000 + 10 * turn, 1)));
+        assert!(admitted(&after_turns(&turns[..5]), CHANGE, MS) > 0);
+        assert_eq!(admitted(&after_turns(&turns), CHANGE, MS), 0);
     }
 
     #[test]
     fn a_node_that_mostly_reads_stops_shipping() {
-        let routes = after_turns(&[(0, 1), (20, 1)]);
-        assert!(routes.admit(INO, Access::Change, MS * 40));
-        assert_eq!(admitted(&routes, Access::Read, 40), 32);
-        assert_eq!(admitted(&routes, Access::Change, 40), 0);
+        let routes = after_turns(LIGHT);
+        assert!(routes.admit(&[INO], CHANGE, MS * 2100));
+        assert_eq!(admitted(&routes, Access::Read, MS), 32);
+        assert_eq!(admitted(&routes, CHANGE, MS), 0);
     }
 }

@@ -34,7 +34,7 @@ impl Journal {
         if receipt.is_some() {
             change.data.iter_mut().for_each(|block| block.ordered = true);
             // A demotion must not write the change in place, without the receipt.
-            change.inodes.extend(Some(self.statfs_change).filter(|_| !mutant!(ShippedChangeInPlace)));
+            change.inodes.push(self.statfs_change);
         }
         if self.is_cache_half_dirty() {
             Box::pin(self.write_back_all()).await?;

@@ -27,13 +27,13 @@ use super::activity::ChangeActivity;
 use super::backlog::Backlog;
 use super::change::RunningTransaction;
 use super::demotion::Demotions;
+use super::entries::EntryChanges;
 use super::extents::JournalMap;
 use super::flush::HeaderReason;
 use super::group::CommitGroup;
 use super::owner::Owner;
 use super::pace::Pace;
 use super::pending::{PendingChange, PendingChanges};
-use super::receipts::EntryChanges;
 use super::replayable::Replayable;
 use super::runs::BlockRuns;
 use super::sync::Syncs;
@@ -205,7 +205,7 @@ pub struct Journal {
     pub(super) committed: tokio::sync::Notify,
     /// Reports each change to the task that commits when the node is idle.
     pub(crate) activity: ChangeActivity,
-    pub(super) entry_changes: EntryChanges,
+    pub(crate) entry_changes: EntryChanges,
 }
 
 /// The per-node system files that log headers refer to.

@@ -29,6 +29,10 @@ impl CallerCredentials for RequesterCredentials {
         Some(requester::process().caller.uid)
     }
 
+    fn thread(&self) -> Option<u32> {
+        Some(requester::thread()).filter(|thread| *thread != 0)
+    }
+
     fn cached_target(&self, directory: InodeNo, name: &[u8]) -> Option<u64> {
         let cache = self.0.as_ref().filter(|_| !mutant!(MoveOutdatedDentry))?;
         let target = cache.table.lock().changing_target((cache.node_of(directory.get()), name))?;

@@ -144,8 +144,10 @@ impl Calls {
         if !is_sendable || !member.send_call(node_of(session.own), node_of(session.peer), encode(request, tag, CALL)) {
             return Delivery::Unsent;
         }
+        tracing::trace!(lock = %name, kind = request.first(), "call sent");
         loop {
             if let Some(reply) = member.clock().timeout(WARN_INTERVAL, &mut reply).await {
+                tracing::trace!(lock = %name, kind = reply.as_ref().ok().and_then(|it| it.first()), "call ended");
                 return reply.map_or(Delivery::Lost, Delivery::Reply);
             }
             tracing::warn!(lock = %name, node = %node_of(session.peer), "the holder of a lock has not replied; see 'lunfs status'");

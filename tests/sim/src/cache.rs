@@ -17,6 +17,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use super::daemon::check_error;
+use super::executor::Micros;
 use super::lvb::LvbLocks;
 use super::process::Process;
 
@@ -33,6 +34,7 @@ struct Shared {
     lease: OnceLock<Arc<Gate>>,
     fs: OnceLock<Weak<Fs>>,
     inodes: Mutex<BTreeMap<u64, Arc<Inode>>>,
+    blocked_until: Mutex<Micros>,
 }
 
 #[derive(Default)]
@@ -64,7 +66,13 @@ struct State {
 
 impl Cache {
     pub(super) fn new(process: Arc<Process>) -> Self {
-        let shared = Shared { process, lease: OnceLock::new(), fs: OnceLock::new(), inodes: Mutex::default() };
+        let shared = Shared {
+            process,
+            lease: OnceLock::new(),
+            fs: OnceLock::new(),
+            inodes: Mutex::default(),
+            blocked_until: Mutex::default(),
+        };
         Self { shared: Arc::new(shared), lvb_locks: OnceLock::new() }
     }
 
@@ -74,6 +82,11 @@ impl Cache {
 
     pub(super) fn connect(&self, fs: &Arc<Fs>) {
         self.shared.fs.set(Arc::downgrade(fs)).ok();
+    }
+
+    /// Invalidations that begin before `time` last until then.
+    pub(super) fn block_invalidations_until(&self, time: Micros) {
+        *self.shared.blocked_until.lock() = time;
     }
 
     /// The owner that a program would see without a request to the daemon.
@@ -214,6 +227,10 @@ struct Invalidation {
 impl CacheInvalidation for Invalidation {
     fn taken_back(&mut self) -> Done<'_> {
         Box::pin(async move {
+            let (sim, blocked_until) = (&self.shared.process.sim, *self.shared.blocked_until.lock());
+            if sim.now() < blocked_until {
+                sim.sleep(blocked_until - sim.now()).await;
+            }
             if self.is_complete() {
                 return;
             }

@@ -4,7 +4,8 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use fs_core::attr::{Capabilities, InodeFlags};
+use fs_core::attr::{Capabilities, InodeFlags, Ownership};
+use fs_core::credentials::CallerCredentials;
 use fs_core::fs::{Fs, MountOptions};
 use fs_core::ops::data::ReadKind;
 use fs_core::types::{Caller, InodeNo, OpenFlags, RenameMode, WriteFlags};
@@ -72,15 +73,34 @@ pub struct Outcome {
     pub serial_requests: u64,
 }
 
+/// The only program of a node. It has all permissions.
+#[derive(Debug)]
+struct OneThread;
+
+impl CallerCredentials for OneThread {
+    fn is_in_group(&self, _: u32) -> bool {
+        true
+    }
+
+    fn may_remove(&self, _: InodeNo, _: [Ownership; 2]) -> bool {
+        true
+    }
+
+    fn thread(&self) -> Option<u32> {
+        Some(1)
+    }
+}
+
 pub(super) struct Node {
-    process: Arc<Process>,
+    pub(super) process: Arc<Process>,
+    pub(super) cache: Arc<Cache>,
     pub(super) fs: Arc<Fs>,
     pub(super) file: InodeNo,
     pub(super) directories: [InodeNo; 2],
 }
 
 impl Node {
-    async fn mount(sim: &Arc<Simulation>, machine: usize) -> Self {
+    pub(super) async fn mount(sim: &Arc<Simulation>, machine: usize) -> Self {
         Self::mount_with(sim, machine, MountOptions::default()).await
     }
 
@@ -91,6 +111,7 @@ impl Node {
         let mounted = sharing.mount(options, std::future::pending(), async |_| false).await;
         let fs = mounted.unwrap().unwrap();
         cache.connect(&fs);
+        fs.check_credentials(Box::new(OneThread));
         process.clock.spawn_boxed(Arc::clone(&fs).background());
         process.clock.spawn(async move {
             let _kept = sharing;
@@ -99,7 +120,7 @@ impl Node {
         let file = fs.lookup(fs.root(), FILES[0]).await.unwrap().ino;
         let find = |number: usize| fs.lookup(fs.root(), DIRECTORIES[number]);
         let directories = [find(0).await.unwrap().ino, find(1).await.unwrap().ino];
-        Self { process, fs, file, directories }
+        Self { process, cache, fs, file, directories }
     }
 
     pub(super) async fn write(&self, ino: InodeNo, offset: Option<u64>, data: Vec<u8>) {
@@ -291,7 +312,7 @@ where
     violation
 }
 
-fn require(condition: bool, violation: &'static str) -> Result<(), &'static str> {
+pub(super) fn require(condition: bool, violation: &'static str) -> Result<(), &'static str> {
     if condition { Ok(()) } else { Err(violation) }
 }
 

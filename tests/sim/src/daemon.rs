@@ -107,6 +107,7 @@ pub(super) async fn until_stopped(process: &Process, node: &ClusterNode) {
 
 pub(super) async fn leave(process: &Process, node: ClusterNode, fs: Arc<Fs>) -> Result<(), String> {
     process.begin("unmounting");
+    (0..fs.stats().locks.shipped_changes).for_each(|_| process.sim.count("shipped changes"));
     let unmounted = unmount(&fs, Some(&node)).await.map_err(|error| check_error(process, &error));
     if unmounted.is_ok() {
         process.sim.history.note_clean_unmount(process.pid);

@@ -22,6 +22,7 @@ mod lvb;
 mod network;
 mod process;
 pub mod regressions;
+pub mod shipping;
 mod simulation;
 mod streams;
 mod volume;

@@ -131,3 +131,14 @@ fn a_mostly_idle_node_does_not_keep_its_peer_waiting() {
         assert!(outcome.longest < 60_000, "{workload:?}: {outcome:?}");
     }
 }
+
+/// The exceptions are the first turns. Alone, each node would complete 400 operations.
+#[test]
+fn nodes_with_pauses_ship_their_changes_instead_of_moving_glocks() {
+    for (workload, operation_time) in [(Workload::Appends, 5000), (Workload::Creates, 2500), (Workload::Renames, 2500)]
+    {
+        let outcome = contend(workload, 1000, operation_time);
+        let operations: u64 = outcome.operations.iter().sum();
+        assert!(outcome.transfers * 20 < operations && operations > 480, "{workload:?}: {outcome:?}");
+    }
+}

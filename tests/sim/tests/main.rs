@@ -10,3 +10,4 @@ mod fuse_simulation;
 mod mount_mutants;
 mod node_mutants;
 mod node_simulation;
+mod shipping;

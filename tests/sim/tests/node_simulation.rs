@@ -37,7 +37,7 @@ fn no_seed_breaks_a_guarantee_with_shipping() {
     }
     let counts = counts.into_inner();
     println!("{counts}");
-    assert!(counts.0["operations with shipping"] * 10 > counts.0["operations"], "the nodes have hardly shipped");
+    assert!(counts.0["shipped changes"] * 50 > counts.0["operations"], "the nodes have hardly shipped");
 }
 
 #[test]

@@ -27,6 +27,8 @@ pub(super) struct Cluster {
     pub(super) block_bytes: usize,
     /// The nodes count as separate machines. Otherwise they are same-host peers.
     are_apart: bool,
+    /// The daemons ship operations whenever they can. A release build ignores this.
+    ships_eagerly: bool,
     quota: &'static str,
     /// Empty if the nodes use their disks as image files.
     loop_devices: Vec<LoopDevice>,
@@ -75,7 +77,18 @@ impl Cluster {
         report.note(&format!(
             "seed {seed}: {count} nodes, apart: {are_apart}, loop devices: {has_loop_devices}, blocks of {block_bytes}, {quota}"
         ));
-        Self { report, block_bytes, are_apart, quota, loop_devices, hosts, volume, _log, scratch }
+        Self {
+            report,
+            block_bytes,
+            are_apart,
+            ships_eagerly: !seed.is_multiple_of(2),
+            quota,
+            loop_devices,
+            hosts,
+            volume,
+            _log,
+            scratch,
+        }
     }
 
     pub(super) fn has_quotas(&self) -> bool {
@@ -93,6 +106,9 @@ impl Cluster {
         // Processes of another time namespace count as those of another machine.
         if self.are_apart && words.starts_with("mount") && !words.contains("remount") {
             command.arg("--time");
+        }
+        if self.ships_eagerly {
+            command.env("LUNFS_MUTANT", "EagerShipping");
         }
         command.arg("--").arg(need::lunfs());
         for word in words.split(' ') {

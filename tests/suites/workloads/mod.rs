@@ -5,9 +5,11 @@
 //! - `several_nodes`: single scenarios of concurrent nodes, such as appends, renames, freezing and a kill.
 //! - `shared_load`: a random load on several nodes, with and without node failures.
 //! - `shared_programs`: programs that were written for one machine, and synchronise by locks across nodes.
+//! - `shared_spool`: nodes that ship their operations on a log and a spool to each other, while nodes fail.
 
 mod mixed_oracle;
 mod programs;
 mod several_nodes;
 mod shared_load;
 mod shared_programs;
+mod shared_spool;

@@ -26,7 +26,7 @@ impl Fs {
     /// Ships a query for entries of `dir`.
     async fn query_entries(&self, dir: InodeNo, query: Query<'_>) -> Result<Option<Reply>, FsError> {
         let reply = self.query(dir, query).await?;
-        if reply.is_some() && !mutant!(ShippedLookupCached) {
+        if reply.is_some() {
             self.outdate_kernel_cache(dir).await;
         }
         Ok(reply)

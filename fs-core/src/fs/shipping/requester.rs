@@ -32,18 +32,27 @@ impl Fs {
         if self.may_ship(ino) { Box::pin(ship()).await.transpose() } else { None }
     }
 
-    /// Whether to ship an operation on all of `inodes`.
-    async fn admits(&self, inodes: &[InodeNo], access: Access) -> Result<bool, FsError> {
+    /// As [`Fs::checked`], for a read of file data. A program that reads files between its calls does not pause.
+    pub(in crate::fs) async fn checked_read<T>(&self, result: Result<T, FsError>) -> Result<T, FsError> {
+        if self.is_shared() {
+            self.volume.glocks.routes.note_wait_ended(self.volume.glocks.contention().now());
+        }
+        self.checked(result).await
+    }
+
+    /// Decides whether to ship an operation on `inodes`. If so, returns the first one whose glock this node lacks.
+    async fn admit(&self, inodes: &[InodeNo], access: Access) -> Result<Option<InodeNo>, FsError> {
         let glocks = &self.volume.glocks;
         for ino in inodes {
             // This waits for a demotion in progress, after which a local operation would request the glock again.
-            if glocks.lock_if_granted(Name::inode(*ino), Mode::Shared).await?.is_some() {
-                return Ok(false);
+            if glocks.lock_if_granted(Name::inode(*ino), Mode::Shared).await?.is_none() {
+                let is_connected = glocks.is_lease_valid() && !glocks.is_cut_off();
+                return Ok(
+                    (is_connected && glocks.routes.admit(inodes, access, glocks.contention().now())).then_some(*ino)
+                );
             }
         }
-        let now = glocks.contention().now();
-        let is_connected = glocks.is_lease_valid() && !glocks.is_cut_off();
-        Ok(is_connected && inodes.iter().all(|ino| glocks.routes.admit(*ino, access, now)))
+        Ok(None)
     }
 
     /// Sends a request that may be repeated or abandoned. Without a reply, the result is `Moved`.
@@ -68,7 +77,10 @@ impl Fs {
             let reply = match glocks.routes.server(ino) {
                 Some(server) => match call(server).await? {
                     reply @ (Reply::Moved | Reply::Refused | Reply::Unknown) => reply,
-                    reply => return Ok(Some((reply, server))),
+                    reply => {
+                        glocks.routes.note_wait_ended(glocks.contention().now());
+                        return Ok(Some((reply, server)));
+                    }
                 },
                 None => match unless_interrupted(channel.holder(name)).await? {
                     Holder::Server(session) => {
@@ -95,7 +107,7 @@ impl Fs {
 
     /// Ships a query. `None`: the caller must run the operation itself.
     pub(super) async fn query(&self, ino: InodeNo, query: Query<'_>) -> Result<Option<Reply>, FsError> {
-        if !self.admits(&[ino], Access::Read).await? {
+        if self.admit(&[ino], Access::Read).await?.is_none() {
             return Ok(None);
         }
         let request = Request::Query { ino, query };
@@ -111,14 +123,14 @@ impl Fs {
         caller: Caller,
     ) -> Result<Option<(Outcome, Server)>, FsError> {
         let (volume, journal) = (&self.volume, &self.volume.journal);
-        let inodes: &[InodeNo] = match change {
-            Change::Rename { from, .. } if from != ino => &[ino, from],
-            _ => &[ino],
-        };
-        let is_writable = volume.check_writable().is_ok() && !volume.is_frozen();
-        if !is_writable || !self.admits(inodes, Access::Change).await? {
+        let inodes = &change.inodes(ino);
+        if volume.check_writable().is_err() || volume.is_frozen() {
             return Ok(None);
         }
+        // A node that holds one directory of a rename ships it too. Otherwise two nodes could keep taking the other
+        // directory from each other.
+        let thread = volume.disk.credentials.get().and_then(|credentials| credentials.thread());
+        let Some(remote) = self.admit(inodes, Access::Change { thread }).await? else { return Ok(None) };
         let Some(slot) = self.claim_slot() else { return Ok(None) };
         let changes_entries = !matches!(change, Change::Write { .. });
         if changes_entries {
@@ -126,7 +138,8 @@ impl Fs {
             journal.flush(journal.last_structural_change()).await?;
         }
         let began = volume.glocks.contention().now();
-        let replied = self.call_server(ino, |server| self.send_change(server, (ino, change), caller, slot.slot)).await;
+        let replied =
+            self.call_server(remote, |server| self.send_change(server, (ino, change), caller, slot.slot)).await;
         for ino in inodes.iter().filter(|_| changes_entries) {
             self.outdate_kernel_cache(*ino).await;
         }

@@ -17,7 +17,7 @@ use crate::glock::calls::IncomingCall;
 use crate::glock::served::{self, ServedChange};
 use crate::glock::service::{Mode, Name};
 use crate::interrupt::with_lock_timeout;
-use crate::journal::receipts::EntryHash;
+use crate::journal::entries::EntryHash;
 use crate::ops::create::New;
 use crate::ops::lookup::{check_directory, check_target, find};
 use crate::ops::rename::EntryLocation;
@@ -81,6 +81,15 @@ impl Fs {
         Ok(guard.is_some_and(|guard| guard.granted().covers(mode)))
     }
 
+    async fn holds_any(&self, inodes: &[InodeNo]) -> Result<bool, FsError> {
+        for ino in inodes {
+            if self.holds(*ino, Mode::Shared).await? {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
     async fn consider_offer(&self, ino: InodeNo, semantics: u64) -> Result<Reply, FsError> {
         self.volume.check_writable()?;
         if semantics != semantics_of(&self.volume.options) {
@@ -104,7 +113,7 @@ impl Fs {
     /// The reply to a query, and the transaction that must be durable before it.
     async fn run_query(&self, ino: InodeNo, query: Query<'_>) -> Result<(Reply, u64), FsError> {
         let (volume, journal) = (&self.volume, &self.volume.journal);
-        let last_change_of = |name: &[u8]| journal.last_entry_change(EntryHash::of(ino, name));
+        let last_change_of = |name: &[u8]| journal.entry_changes.last(EntryHash::of(ino, name));
         Ok(match query {
             Query::Getattr => {
                 let (_guard, dinode) = volume.lock_inode(ino, Mode::Shared).await?;
@@ -116,7 +125,7 @@ impl Fs {
                     Err(FsError::NoAttribute) => Reply::NotFound,
                     value => Reply::Bytes(value?),
                 };
-                (reply, journal.last_entry_change(EntryHash::of_attributes(ino)))
+                (reply, journal.entry_changes.last(EntryHash::of_attributes(ino)))
             }
             Query::Lookup(name) => (self.look_up(ino, name).await?, last_change_of(name)),
             Query::Links(names) => {
@@ -187,7 +196,8 @@ impl Fs {
             outcome: OnceLock::new(),
             transaction: OnceLock::new(),
         });
-        match self.holds(ino, Mode::Shared).await {
+        let inodes = change.inodes(ino);
+        match self.holds_any(&inodes).await {
             Ok(true) => {}
             Ok(false) => return Reply::Moved,
             Err(_) => return Reply::Refused,
@@ -195,7 +205,7 @@ impl Fs {
         let attempts = self.bounded(volume.restart_if_contended(|| Box::pin(self.run_shipped(ino, change, caller))));
         let result = served::serving(&served, pin!(attempts)).await;
         let Some(outcome) = served.outcome.get() else {
-            return self.reply_or_refusal(self.confirm_failure(ino, change, result).await);
+            return self.reply_or_refusal(self.confirm_failure(&inodes, result).await);
         };
         self.handle_error(&result);
         let Some(transaction) = served.transaction.get() else { return Reply::Unknown };
@@ -228,20 +238,14 @@ impl Fs {
     }
 
     /// The reply to a change that has had no effect. The directory entries that have made it fail are durable first.
-    async fn confirm_failure(
-        &self,
-        ino: InodeNo,
-        change: Change<'_>,
-        result: Result<(), FsError>,
-    ) -> Result<Reply, FsError> {
+    async fn confirm_failure(&self, inodes: &[InodeNo], result: Result<(), FsError>) -> Result<Reply, FsError> {
         let reply = match result {
             Err(FsError::NotFound) => Reply::NotFound,
             Err(FsError::Exists) => Reply::Exists,
             result => return result.map(|()| Reply::Refused),
         };
         let journal = &self.volume.journal;
-        let other = if let Change::Rename { from, .. } = change { from } else { ino };
-        journal.flush_in_group(journal.last_change(ino).max(journal.last_change(other))).await?;
+        journal.flush_in_group(inodes.iter().map(|ino| journal.last_change(*ino)).max().unwrap_or(0)).await?;
         Ok(reply)
     }
 

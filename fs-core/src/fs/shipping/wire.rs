@@ -71,6 +71,16 @@ pub(super) enum Change<'a> {
     },
 }
 
+impl Change<'_> {
+    /// The inodes that the change concerns: `ino`, which is that of its call, and a rename's other directory.
+    pub(super) fn inodes(&self, ino: InodeNo) -> Vec<InodeNo> {
+        match *self {
+            Self::Rename { from, .. } if from != ino => vec![ino, from],
+            _ => vec![ino],
+        }
+    }
+}
+
 /// A `stat` is the reply to a glimpse.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Reply {

@@ -80,6 +80,8 @@ pub struct Setup {
     pub backports: Backports,
     /// `-o rdwr=cached`.
     pub caches_read_write: bool,
+    /// The nodes ship operations whenever they can.
+    pub ships_eagerly: bool,
     /// The faults.
     pub scenario: Scenario,
     fencing: Fencing,
@@ -118,6 +120,7 @@ fn draw(seed: u64) -> (Plan, Setup, Rng) {
         generations: (0..plan.machines).map(|_| if is_uniform { common } else { *rng.pick(&all) }).collect(),
         backports: Backports::of(plan.bias),
         caches_read_write: (plan.bias >> 8).is_multiple_of(3),
+        ships_eagerly: (plan.bias >> 24).is_multiple_of(3),
         scenario: plan.scenario,
         fencing: plan.fencing,
         late_percent: *rng.pick(&[1, 5, 15, 30]),
@@ -187,7 +190,9 @@ pub fn run(seed: u64, mutants: &str) -> Run {
     let (plan, setup, rng) = draw(seed);
     tracing::info!(?setup);
     let sim = Simulation::on(layout::volume(plan.has_small_blocks, setup.focus == Focus::Space), plan, rng);
-    mutant::enable(&[mutants, if setup.caches_read_write { "CacheReadWrite" } else { "" }].join(","));
+    let switch = |name, is_on| if is_on { name } else { "" };
+    let switches = [switch("CacheReadWrite", setup.caches_read_write), switch("EagerShipping", setup.ships_eagerly)];
+    mutant::enable(&format!("{mutants},{}", switches.join(",")));
     let (cluster, mkfs) = (Cluster::new(setup), sim.history.new_process());
     for directory in (0..layout::DIRECTORIES).map(Object::Directory) {
         let created = layout::INITIAL_ENTRIES.map(|(name, stamp)| (directory, Action::Create { name, stamp }));

@@ -35,12 +35,7 @@ impl Mount {
         let idle = Duration::from_micros(sim.between(MS, 300 * MS));
         let is_burst = self.process.clock.timeout(idle, sim.burst.notified()).await.is_some();
         for _ in 0..if is_burst { sim.between(6, 14) } else { 1 } {
-            let shipped = || self.fs.stats().locks.shipped_changes;
-            let before = shipped();
             self.perform(sim.choose(&KINDS)).await?;
-            if shipped() > before {
-                sim.count("operations with shipping");
-            }
             sim.sleep_between(0, 6 * sim.plan.disk_latency_max).await;
         }
         Ok(())

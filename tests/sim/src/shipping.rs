@@ -1,0 +1,289 @@
+//! Scripted scenarios of a node that ships its operations to another. Each returns its violation.
+
+use std::pin::pin;
+use std::sync::Arc;
+
+use fs_core::attr::{Caller, Capabilities, InodeFlags, RenameMode, SetAttr, WriteFlags};
+use fs_core::error::FsError;
+use fs_core::interrupt::interruptible;
+use fs_core::quota::SetQuota;
+use fs_core::types::InodeNo;
+use test_kit::Rng;
+use tokio::sync::watch;
+
+use crate::contention::{Node, require};
+use crate::executor::{MS, Micros, SECOND};
+use crate::faults::{Fault, inject};
+use crate::simulation::{Fencing, Plan, Scenario, Simulation};
+
+type Verdict = Result<(), &'static str>;
+
+const ROOT: Caller = Caller { uid: 0, gid: 0, umask: 0 };
+const USER: Caller = Caller { uid: 1000, gid: 1000, umask: 0 };
+const APPEND: WriteFlags =
+    WriteFlags { append: true, from_cache: false, sync: false, direct: false, drop_privileges: false };
+
+/// Two nodes that share a file and a directory.
+struct Pair {
+    sim: Arc<Simulation>,
+    server: Node,
+    requester: Node,
+}
+
+fn play<F: Future<Output = Verdict> + Send>(
+    fencing: Fencing,
+    script: impl FnOnce(Pair) -> F + Send + 'static,
+) -> Option<String> {
+    let mut rng = Rng::new(1);
+    let plan = Plan {
+        scenario: Scenario::Mixed,
+        machines: 2,
+        fencing,
+        has_small_blocks: false,
+        dead_after_ms: 1000,
+        disk_latency_max: MS,
+        ..Plan::new(&mut rng)
+    };
+    let sim = Simulation::of(plan, rng);
+    Arc::clone(&sim).play(async move {
+        let (server, requester) = (Node::mount(&sim, 0).await, Node::mount(&sim, 1).await);
+        script(Pair { sim, server, requester }).await.map_err(str::to_owned)
+    })
+}
+
+impl Pair {
+    fn shipped(&self) -> u64 {
+        self.requester.fs.stats().locks.shipped_changes
+    }
+
+    fn dir(&self) -> InodeNo {
+        self.server.directories[0]
+    }
+
+    async fn append(&self, data: &[u8], caller: Caller) -> Result<u32, FsError> {
+        self.requester.fs.write(self.requester.file, 0, data.to_vec(), APPEND, caller).await
+    }
+
+    async fn create(&self, name: &[u8], caller: Caller) -> Result<InodeNo, FsError> {
+        Ok(self.requester.fs.mknod(self.dir(), name, 0o100_644, (0, 0), caller).await?.ino)
+    }
+
+    async fn size_at(node: &Node) -> u64 {
+        node.fs.getattr(node.file).await.unwrap().size_bytes
+    }
+
+    /// Afterwards the requester ships its operations on the file and the directory.
+    async fn take_turns(&self) {
+        self.sim.sleep(2 * SECOND).await;
+        for node in [&self.server, &self.requester].repeat(3).into_iter().chain([&self.server]) {
+            // Neither of these is shipped.
+            let change = SetAttr { gid: Some(0), ..SetAttr::default() };
+            for ino in [node.file, self.dir()] {
+                node.fs.setattr(ino, &change, ROOT).await.unwrap();
+            }
+            self.sim.sleep(5 * MS).await;
+        }
+    }
+
+    /// Returns the result of `change`, and whether the server has executed it.
+    async fn try_shipping<T>(&self, change: impl Future<Output = T>) -> (T, bool) {
+        self.take_turns().await;
+        let before = self.shipped();
+        (change.await, self.shipped() > before)
+    }
+}
+
+/// The faults that [`fault_during_a_change`] takes.
+#[derive(Debug, Clone, Copy)]
+#[non_exhaustive]
+pub enum Failure {
+    /// The server is killed, and then fenced.
+    Crash,
+    /// The server is evicted, and resumes.
+    Pause,
+    /// The requester is evicted, and resumes.
+    PauseRequester,
+}
+
+/// A node fails `delay` microseconds into an append, a create and a rename. Each must take effect once.
+#[must_use]
+pub fn fault_during_a_change(failure: Failure, delay: Micros) -> Option<String> {
+    let (fencing, fault, machine) = match failure {
+        Failure::Crash => (Fencing::Reservation, Fault::Kill, 0),
+        Failure::Pause => (Fencing::None, Fault::Pause, 0),
+        Failure::PauseRequester => (Fencing::None, Fault::Pause, 1),
+    };
+    play(fencing, async move |pair| {
+        let (fs, dir, sim) = (&pair.requester.fs, pair.dir(), Arc::clone(&pair.sim));
+        pair.server.create(b"old").await;
+        let (_, is_shipped) = pair.try_shipping(pair.append(b"a", ROOT)).await;
+        require(is_shipped && fs.lookup(dir, b"new").await.is_err() && !fs.holds_glock(dir), "nothing is shipped")?;
+        let (done, results) = tokio::sync::oneshot::channel();
+        let (requester, file) = (Arc::clone(fs), pair.requester.file);
+        // On the requester's own clock, so that its pause stops the changes too.
+        pair.requester.process.clock.spawn(async move {
+            let results = tokio::join!(
+                biased;
+                requester.write(file, 0, b"b".to_vec(), APPEND, ROOT),
+                requester.mknod(dir, b"created", 0o100_644, (0, 0), ROOT),
+                requester.rename(dir, b"old", dir, b"new", RenameMode::NoReplace, ROOT),
+            );
+            done.send(results).ok();
+        });
+        sim.sleep(delay).await;
+        inject(&sim, fault, machine, 4 * SECOND);
+        let (appended, created, renamed) = results.await.unwrap();
+        require(appended.is_ok() && created.is_ok() && renamed.is_ok(), "a change has failed")?;
+        sim.sleep(8 * SECOND).await;
+        require(*fs.read(file, 0, 10).await.unwrap() == *b"ab", "the append has not taken effect once")?;
+        require(fs.lookup(dir, b"created").await.is_ok_and(|it| it.ino == created.unwrap().ino), "a file is lost")?;
+        require(fs.lookup(dir, b"new").await.is_ok() && fs.lookup(dir, b"old").await.is_err(), "a rename is lost")
+    })
+}
+
+/// The server fails after the requester has seen a name that the server's own program has created.
+#[must_use]
+pub fn crash_after_a_lookup() -> Option<String> {
+    play(Fencing::Reservation, async |pair| {
+        pair.take_turns().await;
+        pair.server.create(b"seen").await;
+        let (fs, dir) = (&pair.requester.fs, pair.dir());
+        let is_listed = async || fs.links(dir, &[b"seen"]).await.unwrap()[0].is_some();
+        require(is_listed().await && !fs.holds_glock(dir), "nothing is shipped")?;
+        inject(&pair.sim, Fault::Kill, 0, 0);
+        require(is_listed().await, "a survivor has seen a name that is lost")
+    })
+}
+
+/// The server unlinks a file that the requester knows from a shipped lookup alone.
+#[must_use]
+pub fn unlink_after_a_lookup() -> Option<String> {
+    play(Fencing::Reservation, async |pair| {
+        let (server, fs, dir) = (&pair.server, &pair.requester.fs, pair.dir());
+        pair.take_turns().await;
+        let file = server.create(b"open").await;
+        server.write(file, Some(4096), b"data".to_vec()).await;
+        server.fs.forget(file, 1);
+        require(fs.lookup(dir, b"open").await.is_ok() && !fs.holds_glock(file), "nothing is shipped")?;
+        server.fs.unlink(dir, b"open").await.unwrap();
+        pair.sim.sleep(6 * SECOND).await;
+        require(fs.read(file, 4096, 4).await.is_ok_and(|data| *data == *b"data"), "an open file has been freed")
+    })
+}
+
+/// The server's kernel has cached a hole, which a shipped write then fills.
+#[must_use]
+pub fn write_into_a_cached_hole() -> Option<String> {
+    play(Fencing::Reservation, async |pair| {
+        let Pair { server, requester, .. } = &pair;
+        server.write(server.file, Some(8192), vec![1]).await;
+        let load = || server.cache.access(&server.fs, server.file, 0, None);
+        let (_, is_shipped) = pair
+            .try_shipping(async {
+                load().await.unwrap();
+                requester.write(requester.file, Some(0), vec![2]).await;
+            })
+            .await;
+        require(is_shipped, "nothing is shipped")?;
+        require(load().await.unwrap()[0] == 2, "the server shows stale data")
+    })
+}
+
+/// The requester fails and is recovered while its append waits at the server, where a program then reads the file.
+#[must_use]
+pub fn change_after_its_requester() -> Option<String> {
+    play(Fencing::Reservation, async |pair| {
+        let (_, is_shipped) = pair.try_shipping(pair.append(b"a", ROOT)).await;
+        require(is_shipped, "nothing is shipped")?;
+        pair.server.cache.block_invalidations_until(pair.sim.now() + 10 * SECOND);
+        let (fs, file) = (Arc::clone(&pair.requester.fs), pair.requester.file);
+        pair.requester.process.clock.spawn(async move { _ = fs.write(file, 0, vec![2], APPEND, ROOT).await });
+        pair.sim.sleep(100 * MS).await;
+        inject(&pair.sim, Fault::Kill, 1, 0);
+        pair.sim.sleep(12 * SECOND).await;
+        require(Pair::size_at(&pair.server).await == 1, "a write has followed the loss of its node's locks")
+    })
+}
+
+/// The requesting process is killed while the server does not respond and cannot be fenced.
+#[must_use]
+pub fn kill_a_waiting_process() -> Option<String> {
+    play(Fencing::None, async |pair| {
+        let (_, is_shipped) = pair.try_shipping(pair.append(b"a", ROOT)).await;
+        require(is_shipped, "nothing is shipped")?;
+        inject(&pair.sim, Fault::Pause, 0, 60 * SECOND);
+        let (kill, is_killed) = watch::channel(false);
+        let mut append = pin!(interruptible(Box::new(is_killed), pair.append(b"b", ROOT)));
+        let mut wait = async |time| {
+            tokio::select! {
+                biased;
+                result = &mut append => Some(result),
+                () = pair.sim.sleep(time) => None,
+            }
+        };
+        require(wait(10 * MS).await.is_none(), "the append does not wait")?;
+        kill.send_replace(true);
+        require(wait(200 * MS).await.is_none(), "the process has ended although its write can still take effect")?;
+        require(matches!(wait(10 * SECOND).await, Some(Err(FsError::Unanswered))), "the process cannot be killed")
+    })
+}
+
+/// Flags, the setuid bit, a quota, a full volume and a freeze affect a node that ships as they do any other.
+#[must_use]
+pub fn rules_of_local_calls() -> Option<String> {
+    play(Fencing::Reservation, async |pair| {
+        let (fs, file, dir) = (&pair.server.fs, pair.server.file, pair.dir());
+        let (created, is_shipped) = pair.try_shipping(pair.create(b"own", USER)).await;
+        require(is_shipped && fs.getattr(created.unwrap()).await.unwrap().uid == USER.uid, "the owner is wrong")?;
+        let (again, is_shipped) = pair.try_shipping(pair.create(b"own", USER)).await;
+        require(is_shipped && matches!(again, Err(FsError::Exists)), "a name is created twice")?;
+
+        let set_flag = |ino, flag| fs.set_flags(ino, flag, InodeFlags::IMMUTABLE, ROOT, Capabilities::ALL);
+        let (refused, _) = pair
+            .try_shipping(async {
+                set_flag(file, InodeFlags::IMMUTABLE).await.unwrap();
+                pair.append(b"a", ROOT).await
+            })
+            .await;
+        require(matches!(refused, Err(FsError::NotPermitted(_))), "an immutable file is changed")?;
+        set_flag(file, InodeFlags::default()).await.unwrap();
+
+        fs.setattr(file, &SetAttr { permissions: Some(0o4777), ..SetAttr::default() }, ROOT).await.unwrap();
+        pair.try_shipping(pair.append(b"a", USER)).await.0.unwrap();
+        require(fs.getattr(file).await.unwrap().permissions == 0o777, "a write keeps the setuid bit")?;
+
+        pair.take_turns().await;
+        fs.freeze().await.unwrap();
+        let mut append = pin!(pair.append(b"b", ROOT));
+        tokio::select! {
+            biased;
+            _ = &mut append => return Err("a frozen volume is changed"),
+            () = pair.sim.sleep(SECOND) => assert!(fs.thaw()),
+        }
+        require(append.await.is_ok() && Pair::size_at(&pair.server).await == 2, "a thaw loses an append")?;
+
+        fs.set_directory_quota(dir, &SetQuota { limit_blocks: Some(20), ..SetQuota::default() }).await.unwrap();
+        let fill = async {
+            for name in 0..60 {
+                pair.create(format!("{name}").as_bytes(), USER).await?;
+            }
+            Ok(())
+        };
+        let (filled, is_shipped) = pair.try_shipping(fill).await;
+        require(is_shipped && matches!(filled, Err(FsError::QuotaExceeded { .. })), "a quota does not apply")?;
+
+        let large = fs.mknod(fs.root(), b"large", 0o100_644, (0, 0), ROOT).await.unwrap().ino;
+        while fs.statfs().await.unwrap().blocks_free > 600 {
+            pair.server.write(large, None, vec![0; 1 << 20]).await;
+        }
+        let fill = async {
+            loop {
+                if let Err(error) = pair.append(&[1; 32 << 10], ROOT).await {
+                    break error;
+                }
+            }
+        };
+        let (error, is_shipped) = pair.try_shipping(fill).await;
+        require(is_shipped && matches!(error, FsError::NoSpace), "a full volume gives another error")
+    })
+}

@@ -1,0 +1,53 @@
+//! Shipped operations: scripted failures at each step, the rules of local calls, and the mutants that they detect.
+
+use lunfs_sim::shipping::{self, Failure, fault_during_a_change};
+use test_kit::witnesses::{Detector, seed_of};
+
+type Script = fn() -> Option<String>;
+
+const SCRIPTS: [(&str, Script); 6] = [
+    ("crash after a lookup", shipping::crash_after_a_lookup),
+    ("unlink after a lookup", shipping::unlink_after_a_lookup),
+    ("write into a cached hole", shipping::write_into_a_cached_hole),
+    ("change after its requester", shipping::change_after_its_requester),
+    ("kill a waiting process", shipping::kill_a_waiting_process),
+    ("rules of local calls", shipping::rules_of_local_calls),
+];
+
+/// The three changes take about 10 ms.
+fn delays() -> impl Iterator<Item = u64> {
+    (0..12_000).step_by(500)
+}
+
+#[test]
+fn each_script_passes() {
+    for (name, script) in SCRIPTS {
+        assert_eq!(script(), None, "{name}");
+    }
+}
+
+#[test]
+fn a_change_takes_effect_once_whenever_a_node_fails() {
+    for failure in [Failure::Crash, Failure::Pause, Failure::PauseRequester] {
+        for delay in delays() {
+            assert_eq!(fault_during_a_change(failure, delay), None, "{failure:?} after {delay} µs");
+        }
+    }
+}
+
+#[test]
+fn every_mutant_is_detected() {
+    let detector = Detector {
+        candidates: |_| {
+            let timed = ["crash", "pause"].map(|kind| delays().map(move |delay| format!("{kind} after {delay}")));
+            SCRIPTS.iter().map(|(name, _)| (*name).to_owned()).chain(timed.into_iter().flatten()).collect()
+        },
+        run: |_, candidate| match (seed_of(candidate, "crash after"), seed_of(candidate, "pause after")) {
+            (Some(delay), _) => fault_during_a_change(Failure::Crash, delay),
+            (_, Some(delay)) => fault_during_a_change(Failure::Pause, delay),
+            _ => SCRIPTS.iter().find(|(name, _)| *name == candidate)?.1(),
+        },
+    };
+    lunfs_sim::prepare();
+    detector.check("shipping", fs_core::mutants::SHIPPING);
+}
