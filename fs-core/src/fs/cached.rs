@@ -44,9 +44,10 @@ impl Fs {
     /// As [`Fs::read`], for another kind of reader.
     #[doc(hidden)]
     pub fn read_as(&self, ino: InodeNo, offset: u64, len: u32, kind: ReadKind) -> OpFuture<'_, ReadData> {
-        boxed(
-            move || async move { self.checked_read(ops::data::read_as(&self.volume, ino, offset, len, kind).await).await },
-        )
+        boxed(move || async move {
+            let data = ops::data::read_as(&self.volume, ino, offset, len, kind).await;
+            self.checked_read(data).await
+        })
     }
 
     /// Whether every read of a file or directory must update its access time, so that no cache may serve it.

@@ -5,7 +5,8 @@
 //!
 //! * Shipped calls do not show how many changes the node's programs could make. Changes that follow each other without
 //!   a pause therefore use up a *budget*, and the node then takes a turn to find out. If that turn is light too, the
-//!   next budget is larger. One thread that never pauses uses it up quickly.
+//!   next budget is larger.
+//! * A single thread that makes changes without a pause is limited by shipping, so its node takes the glock.
 //! * A node that mostly reads stops shipping, because a shared grant lets it cache. So does a node that keeps
 //!   needing the glock for other operations.
 
@@ -32,9 +33,8 @@ const PAUSE_FRACTION: u32 = 4;
 /// The first budget, in changes, and how often it doubles.
 const BUDGET_MIN: u32 = 256;
 const DOUBLINGS_MAX: u32 = 3;
-/// After this many changes of one thread without a pause, each further one costs `BUSY_THREAD_COST`.
-const BUSY_THREAD_CHANGES: u32 = 6;
-const BUSY_THREAD_COST: u32 = 64;
+/// A thread that makes this many changes without a pause is *busy*.
+const BUSY_THREAD_CHANGES: u32 = 8;
 /// The writes to a file that a shipped create has made. A larger file is faster with its glock.
 const NEW_FILE_WRITES: u32 = 2;
 /// Each shipped change pays for this many reads, and a node saves up for at most two changes.
@@ -70,6 +70,7 @@ struct Route {
     /// The changes since the last turn.
     shipped: u32,
     wasted_turns: u32,
+    has_busy_thread: bool,
     /// Shipping has not paid, or the holder has refused it.
     avoided_until: Duration,
     server: Option<Server>,
@@ -89,12 +90,24 @@ impl Route {
         }
     }
 
-    fn count_change(&mut self, cost: u32, now: Duration) {
-        self.budget = self.budget.saturating_sub(if self.light_turns == 0 { 1 } else { cost });
+    fn count_change(&mut self, cadence: Cadence, now: Duration) {
+        if cadence == Cadence::BusyThread {
+            (self.budget, self.has_busy_thread) = (0, true);
+        } else if cadence == Cadence::Continuous || self.light_turns == 0 {
+            self.budget = self.budget.saturating_sub(1);
+        }
         self.reads_left = (self.reads_left + READS_PER_CHANGE).min(2 * READS_PER_CHANGE);
         self.changed_at = now;
         self.shipped = self.shipped.saturating_add(1);
     }
+}
+
+/// How a change follows the previous one.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Cadence {
+    AfterPause,
+    Continuous,
+    BusyThread,
 }
 
 /// How closely this node's calls follow each other.
@@ -111,13 +124,16 @@ struct Pace {
 }
 
 impl Pace {
-    /// The part of the budget that a change uses.
-    fn cost_of_change(&mut self, thread: Option<u32>, now: Duration) -> u32 {
+    fn note_change(&mut self, thread: Option<u32>, now: Duration) -> Cadence {
         let interval = now.saturating_sub(std::mem::replace(&mut self.changed_at, now));
         let has_paused = std::mem::take(&mut self.longest_gap) > interval / PAUSE_FRACTION;
         let continues_run = !has_paused && thread.is_some() && thread == self.thread;
         (self.thread, self.run) = (thread, if continues_run { self.run.saturating_add(1) } else { 1 });
-        if self.run > BUSY_THREAD_CHANGES { BUSY_THREAD_COST } else { (!has_paused).into() }
+        match self.run {
+            BUSY_THREAD_CHANGES.. => Cadence::BusyThread,
+            _ if has_paused => Cadence::AfterPause,
+            _ => Cadence::Continuous,
+        }
     }
 }
 
@@ -143,9 +159,9 @@ impl Routes {
     /// Records a turn with changes, whose demotion has just ended.
     pub(crate) fn note_turn(&self, ino: InodeNo, turn: &TurnSummary, write_latency: Duration) {
         let busy_length = write_latency.max(LATENCY_MIN).saturating_mul(turn.changes);
-        let is_light = turn.changes < BUSY_CHANGES_MIN || turn.length > busy_length;
         let routes = &mut self.0.lock().routes;
         let before = routes.remove(ino).unwrap_or_default();
+        let is_light = !before.has_busy_thread && (turn.changes < BUSY_CHANGES_MIN || turn.length > busy_length);
         let mut route = Route { changed_at: turn.worked_at, avoided_until: before.avoided_until, ..Route::default() };
         if is_light && turn.began.saturating_sub(before.changed_at) < CONTENDED_FOR {
             let has_used_up_budget = before.light_turns >= LIGHT_TURNS_MIN && before.budget == 0;
@@ -196,10 +212,10 @@ impl Routes {
         }
         pace.longest_gap = pace.longest_gap.max(now.saturating_sub(pace.called_at));
         pace.called_at = now;
-        let cost = if let Access::Change { thread } = access { Some(pace.cost_of_change(thread, now)) } else { None };
+        let cadence = if let Access::Change { thread } = access { Some(pace.note_change(thread, now)) } else { None };
         for ino in inodes {
-            match (routes.get_mut(*ino), cost) {
-                (Some(route), Some(cost)) => route.count_change(cost, now),
+            match (routes.get_mut(*ino), cadence) {
+                (Some(route), Some(cadence)) => route.count_change(cadence, now),
                 (Some(route), None) => route.count_read(now),
                 (None, _) => {}
             }
@@ -210,6 +226,11 @@ impl Routes {
     /// Records the end of a call or of a read, whose duration is no pause of the program.
     pub(crate) fn note_wait_ended(&self, now: Duration) {
         self.0.lock().pace.called_at = now;
+    }
+
+    /// Records that the glock keeps moving, which is the reason for the next turn.
+    pub(crate) fn note_no_server(&self, ino: InodeNo) {
+        self.update(ino, |route| route.wasted_turns = 0);
     }
 
     /// Makes the node take the glock for a while.
@@ -265,7 +286,7 @@ mod tests {
     #[test]
     fn only_changes_without_a_pause_use_up_the_budget() {
         assert_eq!(admitted(&after_turns(LIGHT), CHANGE, MS), 5000);
-        assert_eq!(admitted(&after_turns(LIGHT), Access::Change { thread: Some(7) }, Duration::ZERO), 10);
+        assert_eq!(admitted(&after_turns(LIGHT), Access::Change { thread: Some(7) }, Duration::ZERO), 8);
         let routes = after_turns(LIGHT);
         assert_eq!(admitted(&routes, CHANGE, Duration::ZERO), 257);
         routes.note_turn(INO, &TurnSummary { began: MS * 2100, length: MS, worked_at: MS * 2100, changes: 1 }, MS);

@@ -119,7 +119,7 @@ pub(super) struct RunningTransaction {
     /// Logged blocks that this transaction has allocated. Until it commits, their location on the disk is unused.
     pub(super) allocated: BTreeSet<BlockAddr>,
     pub(super) pending: PendingChanges,
-    /// The statfs counters or a receipt have changed, so the node's `statfs_change` file is logged with this transaction.
+    /// The statfs counters or a receipt have changed, so this transaction logs the node's `statfs_change` file.
     pub(super) has_statfs_change: bool,
 }
 

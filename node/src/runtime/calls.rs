@@ -150,7 +150,8 @@ impl Calls {
                 tracing::trace!(lock = %name, kind = reply.as_ref().ok().and_then(|it| it.first()), "call ended");
                 return reply.map_or(Delivery::Lost, Delivery::Reply);
             }
-            tracing::warn!(lock = %name, node = %node_of(session.peer), "the holder of a lock has not replied; see 'lunfs status'");
+            let node = node_of(session.peer);
+            tracing::warn!(lock = %name, %node, "the holder of a lock has not replied; see 'lunfs status'");
         }
     }
 }
@@ -161,9 +162,9 @@ impl CallChannel for ClusterLocks {
             let (&[holder], Ok(member)) = (self.holders(name).await.as_slice(), self.member()) else {
                 return Holder::Unknown;
             };
-            let found = |locks: &dlm::Lockspace| match locks.serves_calls(holder)? {
-                true => Some(Holder::Server(Session::new(writer_of(locks.me()), writer_of(holder)))),
-                false => Some(Holder::Older),
+            let found = |locks: &dlm::Lockspace| {
+                let session = Session::new(writer_of(locks.me()), writer_of(holder));
+                Some(if locks.serves_calls(holder)? { Holder::Server(session) } else { Holder::Older })
             };
             member.inspect(|node| node.locks().and_then(found)).unwrap_or(Holder::Unknown)
         })

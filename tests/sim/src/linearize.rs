@@ -1,8 +1,9 @@
 //! Decides whether the operations on one object are linearizable, given that a failed node loses unsynced changes.
 //!
 //! A change is durable once a node has synced the object, another node has taken its glock, or its own node has
-//! unmounted cleanly. A peer's lookup makes only the changes of its name durable. Until then, a failure of its node can return the object to any value since the last durable one.
-//! A program that outlives the failure must then get no further result for what it has lost.
+//! unmounted cleanly. A peer's lookup makes only the changes of its name durable. Until then, a failure of its node can
+//! return the object to any value since the last durable one. A program that outlives the failure must then get no
+//! further result for what it has lost.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 

@@ -93,15 +93,16 @@ impl Fs {
                         reply
                     }
                     Holder::Older => Reply::Refused,
-                    Holder::Unknown => return Ok(None),
+                    Holder::Unknown => break,
                 },
             };
             glocks.routes.set_server(ino, None);
             if reply != Reply::Moved {
                 glocks.routes.avoid(ino, glocks.contention().now());
-                break;
+                return Ok(None);
             }
         }
+        glocks.routes.note_no_server(ino);
         Ok(None)
     }
 
