@@ -6,6 +6,7 @@ use super::wire::{Change, DATA_BYTES_MAX};
 use crate::error::FsError;
 use crate::fs::Fs;
 use crate::glock::service::{Mode, Name};
+use crate::interrupt::mark_uninterruptible;
 use crate::ops::handle::{self, Orphan};
 use crate::ops::rename::EntryLocation;
 use crate::types::{Attr, Caller, InodeNo, RenameMode, WriteFlags};
@@ -51,6 +52,7 @@ impl Fs {
             opened => opened,
         };
         self.volume.glocks.routes.note_new_file(ino, server, self.volume.glocks.contention().now());
+        mark_uninterruptible();
         attr.map(Some).map_err(after_change)
     }
 

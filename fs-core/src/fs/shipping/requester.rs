@@ -148,13 +148,18 @@ impl Fs {
         volume.glocks.contention().note_shipped(Name::inode(ino), began);
         inodes.iter().for_each(|ino| volume.glocks.routes.set_server(*ino, Some(server)));
         match reply {
-            Reply::Done(outcome) => Ok(Some((outcome, server))),
+            // A create has further steps, which may wait for a failed node.
+            Reply::Done(outcome) if matches!(change, Change::Create { .. }) => Ok(Some((outcome, server))),
+            Reply::Done(outcome) => {
+                mark_uninterruptible();
+                Ok(Some((outcome, server)))
+            }
             Reply::Exists => Err(FsError::Exists),
             _ => Err(FsError::NotFound),
         }
     }
 
-    /// A node whose journal number is too high for the block size has no slot.
+    /// The server refuses a slot that its block size does not provide.
     fn claim_slot(&self) -> Option<SlotGuard<'_>> {
         let first = self.volume.journal.jid() as usize * SLOTS_PER_NODE;
         (first..first + SLOTS_PER_NODE).find_map(|slot| self.shipping.requested.claim(slot))
