@@ -150,12 +150,14 @@ struct Cluster {
     writes_through: Mutex<Vec<observer::WriteThrough>>,
     /// The stamps whose readers have no guarantee: see [`Cluster::read_cell`].
     unordered: Mutex<BTreeSet<u32>>,
+    /// The stamps of the read(2) calls into a mapping that are in progress.
+    copying: Mutex<Vec<u32>>,
     lock_holders: Mutex<Vec<programs::Holder>>,
 }
 
 impl Cluster {
     fn new(setup: Setup) -> Arc<Self> {
-        let (changed_at, kernels, writes_through, unordered, lock_holders) = Default::default();
+        let (changed_at, kernels, writes_through, unordered, copying, lock_holders) = Default::default();
         Arc::new(Self {
             setup,
             omitted: std::env::var("LUNFS_FUSE_OMIT").unwrap_or_default(),
@@ -163,6 +165,7 @@ impl Cluster {
             kernels,
             writes_through,
             unordered,
+            copying,
             lock_holders,
         })
     }

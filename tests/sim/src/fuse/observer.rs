@@ -65,7 +65,9 @@ impl Cluster {
             }
             _ => Action::Read(stamp),
         };
-        (!self.unordered.lock().contains(&stamp)).then_some((object, action))
+        // A read(2) dirties its pinned page only when it returns. Until then, only the mapping shows its data.
+        let is_unordered = self.unordered.lock().contains(&stamp) || self.copying.lock().contains(&stamp);
+        (!is_unordered).then_some((object, action))
     }
 
     pub(super) fn note_changes(&self, actions: &[(Object, Action)], now: Micros) {

@@ -496,7 +496,12 @@ impl Program {
         let cell = u64::from(stamp) % layout::SOURCE_CELLS;
         let read =
             self.thread.read_into((&source, cell * CELL_BYTES..(cell + 1) * CELL_BYTES), (&mapping, CELLS[index]));
-        self.record_store(Object::Sector { file, index }, layout::source_stamp(cell), read).await?;
+        let (stamp, copying) = (layout::source_stamp(cell), &self.cluster.copying);
+        copying.lock().push(stamp);
+        let stored = self.record_store(Object::Sector { file, index }, stamp, read).await;
+        let position = copying.lock().iter().position(|it| *it == stamp).unwrap();
+        copying.lock().swap_remove(position);
+        stored?;
         self.thread.close(source).await;
         Ok(())
     }
