@@ -220,11 +220,15 @@ pub async fn delete(volume: &Volume, ino: InodeNo, was_used: bool, timeout: Dura
     // the unlinked file, at every attempt.
     if was_used {
         match lock_iopen(volume, ino, timeout).await? {
-            Some(iopen) => iopen.demote(Mode::Unlocked),
+            Some(iopen) => iopen.demote(if volume.refs.mark_iopen(ino) { Mode::Shared } else { Mode::Unlocked }),
             None => return Ok(false),
         }
     }
     let _lock = volume.glocks.lock(Name::inode(ino), Mode::Exclusive).await?;
+    // A shipped create may have opened the orphan while the glock was released. Its last reference queues it again.
+    if volume.glocks.is_shared() && volume.refs.watch(ino) {
+        return Ok(true);
+    }
     if volume.rgrps.state_of(ino.addr(), &[]).await? != BlockState::Unlinked {
         note_freed_by_peer(volume, ino);
         return Ok(true);
