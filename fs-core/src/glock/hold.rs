@@ -391,7 +391,9 @@ impl Glocks {
             if now.saturating_sub(turn.began) >= turn.length {
                 break (usage, true);
             }
-            let is_busy_elsewhere = turn.is_extended || self.is_busy_with_second(name);
+            // The lookup before a change is no work, but it may wait for the disk: a turn begins with an empty cache.
+            let is_reading = usage.has_holders && !usage.is_working && usage.changes > 0;
+            let is_busy_elsewhere = is_reading || turn.is_extended || self.is_busy_with_second(name);
             let moment = (turn.pause / MOMENTS_PER_PAUSE).max(MOMENT_MIN);
             // A program that waits for a commit is not idle.
             let tolerated = if has_syncs() { turn.pause } else { moment };
