@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use fs_core::attr::{Capabilities, InodeFlags, Ownership};
 use fs_core::credentials::CallerCredentials;
-use fs_core::fs::{Fs, MountOptions};
+use fs_core::fs::{Fs, MountOptions, NewOwner};
 use fs_core::ops::data::ReadKind;
 use fs_core::types::{Caller, InodeNo, OpenFlags, RenameMode, WriteFlags};
 use futures_util::future::join;
@@ -36,7 +36,7 @@ pub enum Workload {
     DisjointWrites,
     /// Both append 64 bytes at a time to one file.
     Appends,
-    /// The same in turns.
+    /// The same in turns, and without shipping.
     AppendsInTurns,
     /// Both create small files in one directory.
     Creates,
@@ -218,7 +218,12 @@ impl Node {
 }
 
 async fn measure(sim: &Arc<Simulation>, workload: Workload, operation_time: Micros) -> Outcome {
-    let mut nodes = [Node::mount(sim, 0).await, Node::mount(sim, 1).await];
+    let mut options = MountOptions::default();
+    if workload == Workload::AppendsInTurns {
+        // Nodes that differ in this option do not ship operations to each other.
+        options.new_owner = NewOwner::SetuidDirectory;
+    }
+    let mut nodes = [Node::mount(sim, 0).await, Node::mount_with(sim, 1, options).await];
     if workload == Workload::OwnRenames {
         let Node { fs, directories, .. } = &mut nodes[1];
         for (name, directory) in [b"own0", b"own1"].into_iter().zip(directories) {

@@ -22,11 +22,11 @@ const WAIT_MAX: Duration = Duration::from_secs(120);
 const WINDOW: u64 = 10;
 
 /// Returns when the message is in `new` and in the log.
-fn deliver(dir: &Path, name: &str) -> io::Result<()> {
+fn deliver(dir: &Path, mut log: &File, name: &str) -> io::Result<()> {
     let temporary = dir.join("tmp").join(name);
     File::create_new(&temporary)?.write_all(name.as_bytes())?;
     std::fs::rename(temporary, dir.join("new").join(name))?;
-    File::options().append(true).open(dir.join("log"))?.write_all(format!("{name}\n").as_bytes())
+    log.write_all(format!("{name}\n").as_bytes())
 }
 
 fn demote_requests(dir: &Path) -> u64 {
@@ -58,8 +58,9 @@ fn deliver_across_a_kill(nodes: &mut Mounts, round: u64, victim: usize) -> Vec<S
         for (node, (dir, count)) in dirs.iter().zip(&delivered).enumerate() {
             let is_over = &is_over;
             scope.spawn(move || {
+                let log = File::options().append(true).open(dir.join("log")).unwrap();
                 while !is_over.load(Ordering::SeqCst) {
-                    match deliver(dir, &name(node, count.load(Ordering::SeqCst))) {
+                    match deliver(dir, &log, &name(node, count.load(Ordering::SeqCst))) {
                         Err(_) if node == victim => return,
                         result => result.unwrap(),
                     }
