@@ -580,7 +580,9 @@ impl<'a> GlockGuard<'a> {
     fn new(glocks: &'a Glocks, glock: Arc<Glock>, mode: Mode) -> Self {
         Self { glocks, glock, mode, is_working: false, invalidation: None }
     }
+}
 
+impl GlockGuard<'_> {
     /// The glock's name.
     #[must_use]
     pub fn name(&self) -> Name {
