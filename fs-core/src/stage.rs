@@ -14,7 +14,6 @@ use crate::alloc::rgrps::{BitRun, GroupLock};
 use crate::alloc::runs::Runs;
 use crate::blocks::{BlockImage, Blocks, Edit};
 use crate::cache::CacheView;
-use crate::dir::Link;
 use crate::error::{CorruptKind, FsError};
 use crate::format::block_size::BlockSize;
 use crate::format::log::StatfsDelta;
@@ -114,8 +113,7 @@ impl<'v> Stage<'v> {
     }
 
     /// Marks this as the transaction that completes the operation. For a peer's change, it then gets the receipt.
-    pub(crate) fn completing(mut self, inode: Option<&Link>) -> Self {
-        let outcome = inode.map(|link| Outcome { ino: link.ino.get(), formal: link.formal });
+    pub(crate) fn completing(mut self, outcome: Option<Outcome>) -> Self {
         self.served = served::current().map(|change| (change, outcome.unwrap_or_default()));
         self
     }

@@ -38,6 +38,7 @@ pub use readdir::{read, read_after};
 use crate::error::{CorruptKind, FsError};
 use crate::format::dinode::{self, Dinode};
 use crate::format::dirent::{self, DirentTarget, NAME_BYTES_MAX};
+use crate::format::receipt::Outcome;
 use crate::types::{FileKind, InodeNo};
 
 /// The entry that points to the directory itself.
@@ -59,6 +60,11 @@ pub struct Link {
 impl Link {
     fn named<'a>(&self, name: &'a [u8], hash: u32) -> DirentTarget<'a> {
         DirentTarget { ino: self.ino, formal: self.formal, hash, kind: self.kind, name }
+    }
+
+    /// The outcome of a change that has created or moved this inode.
+    pub(crate) fn outcome(&self) -> Outcome {
+        Outcome { ino: self.ino.get(), formal: self.formal }
     }
 }
 

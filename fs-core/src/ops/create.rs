@@ -203,7 +203,7 @@ async fn create_in(
     add_entry(&mut stage, &mut dir, name, link).await?;
     volume.refs.take(ino);
     volume.note_entry(ino, parent, name);
-    stage.completing(Some(&link)).commit().await.inspect_err(|_| volume.refs.put(ino, 1))?;
+    stage.completing(Some(link.outcome())).commit().await.inspect_err(|_| volume.refs.put(ino, 1))?;
     if let Some(guard) = &new_guard {
         guard.mark_new_inode();
     }

@@ -394,7 +394,7 @@ async fn replace(
     touch(locked.get(from.dir)?, now);
     touch(locked.get(to.dir)?, now);
     stage_dinodes(&mut locked, &mut stage, &[from.dir, to.dir, source.ino]).await?;
-    stage.completing(Some(&source)).commit().await?;
+    stage.completing(Some(source.outcome())).commit().await?;
     if let Some(guard) = &whiteout_guard {
         guard.mark_new_inode();
     }
