@@ -12,9 +12,9 @@ use crate::client::{ControlError, Daemon};
 use crate::connection;
 use crate::registry::Registered;
 
-const POLL: Duration = Duration::from_millis(10);
+pub(crate) const POLL: Duration = Duration::from_millis(10);
 /// Longer than the grace period, and than leaving and joining can take.
-const WAIT_MAX: Duration = Duration::from_secs(120);
+pub(crate) const WAIT_MAX: Duration = Duration::from_secs(120);
 
 /// How a daemon has taken over its mount from an earlier one.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -108,7 +108,7 @@ impl Daemon {
             .map_err(|error| ControlError::Foreign { device: self.device().to_owned(), problem: error.to_string() })
     }
 
-    fn is_exiting(&self) -> bool {
+    pub(crate) fn is_exiting(&self) -> bool {
         let is_serving = |found: &Registered| found.record.state == crate::registry::State::Serving;
         self.fs().and_then(Registered::of).filter(is_serving).is_none_or(|found| found.record.pid != self.pid())
     }

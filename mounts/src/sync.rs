@@ -3,13 +3,20 @@
 use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
 
 use control::ExtendedCommand;
 use node::error::MountError;
+use node::linux::progress;
+use rustix::io::Errno;
 
 use crate::client::{ControlError, Daemon};
 use crate::mountinfo::{self, Mount};
-use crate::{spec, target};
+use crate::registry::{StandbyMarker, awaits_daemon};
+use crate::{connection, restart, spec, target};
+
+/// How long neither a guardian nor a daemon may be registered while they pass on the connection.
+const HANDOVER_MAX: Duration = Duration::from_secs(5);
 
 /// Why changes may not be durable.
 #[derive(Debug, thiserror::Error)]
@@ -60,17 +67,53 @@ pub fn sync(spec: &Path) -> Result<(), SyncError> {
     mounts.into_iter().map(sync_mount).reduce(Result::and).unwrap_or(Err(SyncError::NotMounted))
 }
 
+/// Like any other program, this waits while `lunfs restart` replaces the daemon.
 fn sync_mount(mount: &Mount) -> Result<(), SyncError> {
-    let point = || mount.point.clone();
     if mountinfo::is_covered(mount) {
-        return Err(SyncError::Covered(point()));
+        return Err(SyncError::Covered(mount.point.clone()));
     }
-    let daemon = Daemon::of(&mount.point).map_err(|_| SyncError::NoDaemon(point()))?;
-    let written = write_back(&mount.point);
-    daemon.call_extended(ExtendedCommand::Sync).map_err(|error| {
-        if error.is_unknown_command() { SyncError::OldDaemon(point()) } else { SyncError::Commit(error) }
-    })?;
-    written.map_err(|error| SyncError::Writeback(point(), error))
+    let began = Instant::now();
+    let (mut standby_seen, mut reporting) = (began, None);
+    let mut written = Ok(());
+    loop {
+        let daemon = Daemon::of(&mount.point).map_err(|_| SyncError::NoDaemon(mount.point.clone()));
+        let result = daemon.and_then(|daemon| {
+            // The kernel reports a failed writeback once. The guardian fails this program's requests with ENOTCONN.
+            match write_back(&mount.point) {
+                Err(error) if error.kind() == io::ErrorKind::NotConnected => {
+                    return Err(SyncError::NoDaemon(mount.point.clone()));
+                }
+                Err(error) => written = Err(SyncError::Writeback(mount.point.clone(), error)),
+                Ok(()) => {}
+            }
+            commit(&daemon, &mount.point)
+        });
+        if awaits_daemon(mount.fs) {
+            standby_seen = Instant::now();
+        }
+        let expects_daemon = standby_seen.elapsed() < HANDOVER_MAX
+            && began.elapsed() < restart::WAIT_MAX
+            && connection::is_alive(mount.fs) != Some(false)
+            && !StandbyMarker::shows_loss(mount.fs);
+        if !matches!(result, Err(SyncError::NoDaemon(_))) || !expects_daemon {
+            return result.and(written);
+        }
+        reporting.get_or_insert_with(|| progress::report(|| Some("for a new daemon; see 'lunfs status'".to_owned())));
+        std::thread::sleep(restart::POLL);
+    }
+}
+
+fn commit(daemon: &Daemon, point: &Path) -> Result<(), SyncError> {
+    match daemon.call_extended(ExtendedCommand::Sync) {
+        Ok(_) => Ok(()),
+        Err(error) if error.is_unknown_command() => Err(SyncError::OldDaemon(point.to_owned())),
+        Err(ControlError::Unreachable { .. }) => Err(SyncError::NoDaemon(point.to_owned())),
+        // EIO may report lost changes, which the next daemon would not report again.
+        Err(ControlError::Refused { errno, .. }) if errno != Errno::IO.raw_os_error() && daemon.is_exiting() => {
+            Err(SyncError::NoDaemon(point.to_owned()))
+        }
+        Err(error) => Err(SyncError::Commit(error)),
+    }
 }
 
 /// Sends the pages that were dirtied through mmap to the daemon.

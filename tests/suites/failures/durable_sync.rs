@@ -157,6 +157,20 @@ fn lunfs_sync_fails_without_a_live_mount() {
 }
 
 #[test]
+fn lunfs_sync_waits_for_a_restart() {
+    scenario(
+        "lunfs-sync-restart",
+        r#"
+        node a "$image"
+        (until test -e done; do echo text > a/file; lunfs sync "$PWD/a"; done) &
+        for round in 1 2 3; do lunfs restart a; done
+        touch done; wait $!
+        umount.lunfs a
+        "#,
+    );
+}
+
+#[test]
 fn an_idle_node_commits_if_the_kernel_sends_no_syncfs() {
     scenario(
         "idle-commit",
