@@ -53,14 +53,14 @@ class Site:
         assert within(30, lambda: self.web.served[-1]), "the web server does not start"
 
     def start_programs(self):
-        self.machines[0].must("mkdir $M/redis $M/incoming")
+        self.machines[0].must("cd $M && mkdir -p redis incoming spool/tmp spool/new && touch spool/log")
         self.start_web_server()
         self.add_service("db", DATABASE, f"--check tcp://127.0.0.1:6379 -- {DatabaseClient.COMMAND}")
         self.database = DatabaseClient()
         for machine in self.machines:
             machine.must("mkdir -p $M/$N/moved && cd $M/$N && touch careful && fallocate -l 2M mapper && lunfs sync $M")
             self.programs += [Logger(machine), Program(machine, "shell", "env -C $M/html sleep infinity")]
-            self.programs += [Job(machine, kind) for kind in ("mover", "sqlite", "careful", "mapper")]
+            self.programs += [Job(machine, kind) for kind in ("mover", "sqlite", "careful", "mapper", "sharer")]
         for program in self.programs:
             program.start()
         assert within(30, lambda: all(each.works(0) for each in self.programs)), "the programs do not start"

@@ -3,6 +3,7 @@ The file KIND.calls gets a line for each call, with the times of its start and e
 
 job.py list FIRST KIND...: prints KIND/NAME for each step since the name FIRST whose result the volume has."""
 
+import collections
 import contextlib
 import functools
 import glob
@@ -15,7 +16,7 @@ import time
 from pathlib import Path
 
 MOUNT, NODE, LOCAL = Path(os.environ["M"]), os.environ["N"], Path(os.environ["D"])
-OWN, INCOMING = MOUNT / NODE, MOUNT / "incoming"
+OWN, INCOMING, SPOOL = MOUNT / NODE, MOUNT / "incoming", MOUNT / "spool"
 
 
 @contextlib.contextmanager
@@ -92,6 +93,17 @@ def committer(name, _):
     return "synced"
 
 
+def sharer(name, _):
+    """Delivers to a spool and appends to a log that all nodes use, so its node ships these calls."""
+    with timed():
+        (SPOOL / "tmp" / name).write_text(name)
+    with timed():
+        (SPOOL / "tmp" / name).rename(SPOOL / "new" / name)
+    with timed(), open(SPOOL / "log", "a") as log:
+        log.write(f"\n{name}\n")
+    return "done"
+
+
 @functools.cache
 def mapping():
     with open(OWN / "mapper", "r+b") as file:
@@ -114,6 +126,10 @@ def results(kind):
     if kind == "mover":
         files = [*INCOMING.glob(f"{NODE}-*"), *(OWN / "moved").iterdir()]
         return [file.read_text() for file in files if file.name >= sys.argv[2]]
+    if kind == "sharer":
+        logged = collections.Counter((SPOOL / "log").read_text().replace("\0", " ").split())
+        assert max(logged.values(), default=1) == 1, f"logged twice: {logged.most_common(1)}"
+        return [name for name in os.listdir(SPOOL / "new") if name in logged]
     if kind == "sqlite":
         return [name for name, in connection().execute("select name from t")]
     return (OWN / kind).read_text().replace("\0", " ").split()
