@@ -23,10 +23,10 @@ impl Fs {
     /// Device errors, `Interrupted`, `Withdrawn`.
     pub fn fdatasync(&self, ino: InodeNo) -> OpFuture<'_, ()> {
         boxed(move || async move {
-            // In deferred mode, the completed writes of all nodes have reached the disk. A hypervisor may skip a flush
-            // that follows no write of this node, so the peers then have to flush their own.
+            // In deferred mode, the completed writes of all nodes have reached the disk. A node that has written keeps
+            // that mode. Any other makes the peers flush their own writes.
             if self.volume.glocks.has(Name::deferred(ino), Mode::Shared) && self.volume.journal.has_unflushed_data() {
-                return self.checked(self.volume.journal.flush_device().await).await;
+                return self.checked(self.volume.journal.flush_for_peers().await).await;
             }
             self.sync_peers(ino).await?;
             self.checked(self.volume.journal.sync_inode_data(ino).await).await

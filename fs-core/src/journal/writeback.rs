@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use block::device::{Durability, IoBuf};
 use tokio::sync::{Mutex, MutexGuard, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 use super::log::{DATA_BLOCKS_MAX, Journal, State};
@@ -210,8 +211,19 @@ impl Journal {
         if self.has_unflushed_data() && !mutant!(DataNotFlushed) { self.flush_device().await } else { Ok(()) }
     }
 
-    /// Flushes the device in any case.
-    pub(crate) async fn flush_device(&self) -> Result<(), FsError> {
+    /// Flushes the disk's cache, including the completed writes of peers. A hypervisor skips a flush unless its guest
+    /// has written since the last one, so this first writes to the unused block after the head of the log.
+    pub(crate) async fn flush_for_peers(&self) -> Result<(), FsError> {
+        {
+            let _guard = self.flushing.lock().await;
+            let next = self.state.lock().next;
+            let addr = self.map.addr(next).ok_or(FsError::Invalid("log position outside the journal"))?;
+            self.disk.write(addr, IoBuf::zeroed(self.block_size().bytes()), Durability::Cached).await?;
+        }
+        self.flush_device().await
+    }
+
+    async fn flush_device(&self) -> Result<(), FsError> {
         let written = self.data_written.load(Ordering::Acquire);
         self.disk.flush().await?;
         self.data_flushed.fetch_max(written, Ordering::AcqRel);

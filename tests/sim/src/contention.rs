@@ -373,7 +373,12 @@ pub fn flush_deferred_writes() -> Option<String> {
             require(flushes() == before && !writer.fs.holds_glock(file), "a write is not deferred, or flushes")?;
             require(is_unsynced(), "an unflushed write counts as durable")?;
             match event {
-                "fdatasync" => writer.fs.fdatasync(file).await.unwrap(),
+                "fdatasync" => {
+                    let writes = || writer.process.writes.load(Ordering::Relaxed);
+                    let before = writes();
+                    writer.fs.fdatasync(file).await.unwrap();
+                    require(writes() > before, "a hypervisor may skip the flush")?;
+                }
                 "the peer's write" => write(&peer, 0).await,
                 _ => _ = peer.fs.getattr(file).await.unwrap(),
             }

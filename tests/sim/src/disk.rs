@@ -93,6 +93,7 @@ impl Path {
             self.process.flushes.fetch_add(1, Ordering::Relaxed);
         }
         if matches!(request, Request::Write(..)) {
+            self.process.writes.fetch_add(self.counts_flushes.into(), Ordering::Relaxed);
             let disk = &self.process.sim.disk;
             disk.next_content.lock().take().inspect(|snapshot| disk.roll_back(snapshot));
             disk.written_at.store(self.process.sim.now(), Ordering::Relaxed);

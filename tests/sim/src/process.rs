@@ -45,6 +45,8 @@ pub(super) struct Process {
     pub(super) requests_in_flight: AtomicU32,
     /// The flushes and durable writes of its filesystem.
     pub(super) flushes: AtomicU64,
+    /// The writes of its filesystem.
+    pub(super) writes: AtomicU64,
     /// When a write of it last failed. Such a write can still reach the disk.
     pub(super) write_failed_at: Mutex<Option<Micros>>,
     pub(super) unmount: Notify,
@@ -91,6 +93,7 @@ impl Process {
             key: AtomicU64::new(0),
             requests_in_flight: AtomicU32::new(0),
             flushes: AtomicU64::new(0),
+            writes: AtomicU64::new(0),
             write_failed_at: Mutex::default(),
             unmount: Notify::new(),
             read_all: Notify::new(),
