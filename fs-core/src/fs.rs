@@ -94,11 +94,11 @@ impl Fs {
     ) -> OpFuture<'static, Arc<Self>> {
         boxed(move || async move {
             Ok(Arc::new(Self {
+                shipping: shipping::Shipping::new(env.now()),
                 volume: mount::mount(device, options, env, locks).await?,
                 stopped: watch::Sender::new(false),
                 background_running: tokio::sync::Mutex::default(),
                 stop_demoting: tokio::sync::Notify::new(),
-                shipping: shipping::Shipping::default(),
             }))
         })
     }
@@ -117,6 +117,9 @@ impl Fs {
                 let others = pin!(join(node_glock::reacquire(&self.volume), self.serve_calls()));
                 if let Either::Right((_, serve)) = select(serve, others).await {
                     serve.await;
+                }
+                if let Some(channel) = self.volume.glocks.calls() {
+                    channel.stop_serving();
                 }
             };
             if AssertUnwindSafe(share).catch_unwind().await.is_err() {
@@ -448,6 +451,12 @@ impl Fs {
     /// As [`ops::attrs::open`].
     pub fn open(&self, ino: InodeNo, flags: OpenFlags, caller: Caller) -> OpFuture<'_, ()> {
         boxed(move || async move {
+            if flags.write
+                && !flags.truncate
+                && let Some(shipped) = self.try_shipping(ino, || self.ship_open(ino)).await
+            {
+                return self.checked(shipped).await;
+            }
             let open = || ops::attrs::open(&self.volume, ino, flags, caller);
             if flags.truncate { self.run_change(open).await } else { self.checked(open().await).await }
         })

@@ -60,6 +60,9 @@ pub trait CallChannel: Send + Sync {
 
     /// Waits for the next call from a peer. It is safe to cancel.
     fn next_call(&self) -> BoxFuture<'_, Box<dyn IncomingCall>>;
+
+    /// Gives an empty reply to the calls that wait, and to all later ones.
+    fn stop_serving(&self);
 }
 
 /// A call from a peer.

@@ -211,6 +211,11 @@ pub(crate) fn decode(message: &[u8], ino: InodeNo, block_size_bytes: u32) -> Opt
     GlimpseReply::read_from_bytes(message).ok()?.read(ino, block_size_bytes)
 }
 
+/// Whether a reply shows an inode that is neither immutable nor append-only.
+pub(crate) fn is_changeable(message: &[u8]) -> bool {
+    GlimpseReply::read_from_bytes(message).is_ok_and(|reply| reply.mode.get() & CHANGEABLE != 0)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -34,6 +34,7 @@ struct State {
     last_tag: u64,
     pending: BTreeMap<u64, PendingCall>,
     queued: VecDeque<PeerCall>,
+    is_refusing: bool,
     has_ended: bool,
 }
 
@@ -96,7 +97,7 @@ impl Calls {
             return;
         }
         let call = PeerCall { member: member.downgrade(), session, tag, request: bytes.to_vec() };
-        if state.queued.len() >= QUEUED_MAX || state.has_ended {
+        if state.queued.len() >= QUEUED_MAX || state.is_refusing {
             drop(state);
             return call.reply(&[]);
         }
@@ -117,8 +118,18 @@ impl Calls {
 
     /// As `end_sessions`, and refuses all further calls.
     pub(super) fn end(&self) {
+        self.stop_serving();
         self.state.lock().has_ended = true;
         self.end_sessions();
+    }
+
+    fn stop_serving(&self) {
+        let queued = {
+            let mut state = self.state.lock();
+            state.is_refusing = true;
+            std::mem::take(&mut state.queued)
+        };
+        queued.iter().for_each(|call| call.reply(&[]));
     }
 
     /// The glock and the start of each call that waits for its reply.
@@ -189,6 +200,10 @@ impl CallChannel for ClusterLocks {
                 self.calls.arrived.notified().await;
             }
         })
+    }
+
+    fn stop_serving(&self) {
+        self.calls.stop_serving();
     }
 }
 

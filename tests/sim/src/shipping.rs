@@ -3,7 +3,7 @@
 use std::pin::pin;
 use std::sync::Arc;
 
-use fs_core::attr::{Caller, Capabilities, InodeFlags, RenameMode, SetAttr, WriteFlags};
+use fs_core::attr::{Caller, Capabilities, InodeFlags, OpenFlags, RenameMode, SetAttr, WriteFlags};
 use fs_core::error::FsError;
 use fs_core::interrupt::interruptible;
 use fs_core::quota::SetQuota;
@@ -186,6 +186,26 @@ pub fn write_into_a_cached_hole() -> Option<String> {
             .await;
         require(is_shipped, "nothing is shipped")?;
         require(load().await.unwrap()[0] == 2, "the server shows stale data")
+    })
+}
+
+/// A program opens the file for each append, as a shell does.
+#[must_use]
+pub fn open_for_each_append() -> Option<String> {
+    play(Fencing::Reservation, async |pair| {
+        let (fs, file) = (&pair.requester.fs, pair.requester.file);
+        let open = || fs.open(file, OpenFlags { write: true, append: true, ..OpenFlags::default() }, ROOT);
+        pair.take_turns().await;
+        for _ in 0..5 {
+            pair.append(b"a", ROOT).await.unwrap();
+            for _ in 0..2 {
+                pair.sim.sleep(50 * MS).await;
+                require(open().await.is_ok() && !fs.holds_glock(file), "an open takes the glock")?;
+            }
+        }
+        let flag = InodeFlags::IMMUTABLE;
+        pair.server.fs.set_flags(file, flag, flag, ROOT, Capabilities::ALL).await.unwrap();
+        require(open().await.is_err(), "an open ignores a flag")
     })
 }
 

@@ -1,8 +1,7 @@
 //! Ships writes, creates, unlinks and renames. Each returns `None` if the caller must run the operation itself.
 
-use super::queries::is_ordinary;
 use super::requester::after_change;
-use super::wire::{Change, DATA_BYTES_MAX};
+use super::wire::{Change, DATA_BYTES_MAX, is_ordinary};
 use crate::error::FsError;
 use crate::fs::Fs;
 use crate::glock::service::{Mode, Name};

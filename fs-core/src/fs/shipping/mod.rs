@@ -25,16 +25,25 @@ use std::sync::atomic::AtomicU64;
 
 use parking_lot::Mutex;
 
+use crate::types::Timestamp;
 use crate::types::options::{MountOptions, NewOwner};
 
 /// The shipping state of a mount.
-#[derive(Default)]
 pub(super) struct Shipping {
     /// The receipt slots of this node's changes that are in flight.
     requested: Slots,
     /// Those of the peers' changes that this node is executing.
     served: Slots,
+    /// The number of the next change.
     calls: AtomicU64,
+}
+
+impl Shipping {
+    /// Generations begin again in a new cluster area, so the numbers of a mount begin with the time.
+    pub(super) fn new(now: Timestamp) -> Self {
+        let calls = AtomicU64::new(now.as_ms().cast_unsigned() << 20);
+        Self { requested: Slots::default(), served: Slots::default(), calls }
+    }
 }
 
 #[derive(Default)]

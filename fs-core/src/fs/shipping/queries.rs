@@ -1,9 +1,8 @@
 //! Ships the operations that change nothing. Each returns `None` if the caller must run the operation itself.
 
-use super::wire::{ENTRIES_MAX, Query, Reply};
-use crate::dir::{self, Link};
+use super::wire::{ENTRIES_MAX, Query, Reply, is_ordinary};
+use crate::dir::Link;
 use crate::error::FsError;
-use crate::format::dirent::NAME_BYTES_MAX;
 use crate::fs::Fs;
 use crate::glock::service::{Mode, Name};
 use crate::grant_seq::GrantSeq;
@@ -12,11 +11,6 @@ use crate::types::{Attr, DirEntry, InodeNo};
 
 /// How often a lookup is shipped while peers keep replacing its entry.
 const LOOKUPS_MAX: usize = 3;
-
-/// Whether `name` can be that of an entry which programs create and remove.
-pub(super) fn is_ordinary(name: &[u8]) -> bool {
-    name.len() <= NAME_BYTES_MAX && name != dir::DOT && name != dir::DOT_DOT
-}
 
 impl Fs {
     fn decode_stat(&self, ino: InodeNo, stat: &[u8]) -> Option<InodeStat> {
@@ -35,6 +29,13 @@ impl Fs {
     pub(in crate::fs) async fn ship_getattr(&self, ino: InodeNo) -> Result<Option<Attr>, FsError> {
         let Some(Reply::Bytes(stat)) = self.query(ino, Query::Getattr).await? else { return Ok(None) };
         Ok(self.decode_stat(ino, &stat).map(|stat| stat.attr))
+    }
+
+    /// Checks that a file may be opened for writing.
+    pub(in crate::fs) async fn ship_open(&self, ino: InodeNo) -> Result<Option<()>, FsError> {
+        self.volume.check_writable()?;
+        let reply = self.query(ino, Query::Getattr).await?;
+        Ok(matches!(reply, Some(Reply::Bytes(stat)) if glimpse::is_changeable(&stat)).then_some(()))
     }
 
     pub(in crate::fs) async fn ship_getxattr(&self, ino: InodeNo, name: &[u8]) -> Result<Option<Vec<u8>>, FsError> {

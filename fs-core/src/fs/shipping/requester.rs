@@ -194,12 +194,8 @@ impl Fs {
     }
 
     fn new_call_id(&self, session: Session, slot: usize) -> CallId {
-        // Generations begin again in a new cluster area, so the numbers of a mount begin with the time.
-        let (calls, now) = (&self.shipping.calls, self.volume.env.now());
-        let first = now.as_ms().cast_unsigned() << 20;
-        calls.compare_exchange(0, first, Ordering::Relaxed, Ordering::Relaxed).ok();
         let requester = u64::from(session.own.slot) << 32 | u64::from(session.own.generation);
-        CallId { slot, requester, number: calls.fetch_add(1, Ordering::Relaxed).wrapping_add(1) }
+        CallId { slot, requester, number: self.shipping.calls.fetch_add(1, Ordering::Relaxed) }
     }
 
     /// Tells the host that no glock covers what it has just learned about a directory, as if a peer had taken the

@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 
-use super::queries::is_ordinary;
 use super::semantics_of;
 use super::wire::{Change, DATA_BYTES_MAX, ENTRIES_MAX, Query, Reply, Request};
 use crate::error::FsError;
@@ -27,7 +26,8 @@ use crate::types::{Caller, DirEntry, FileKind, InodeNo, RenameMode, WriteFlags};
 
 /// The most calls that run at once. Further ones wait in the channel, which has its own limit.
 const CALLS_MAX: usize = 64;
-/// How long a call waits for a glock. The requester cannot be killed meanwhile.
+/// How long a call waits for each glock, unless the operation has its own limit. The requester cannot be killed
+/// meanwhile.
 const LOCK_TIMEOUT: Duration = Duration::from_millis(200);
 
 impl Fs {
@@ -165,7 +165,6 @@ impl Fs {
         let (_guard, dir) = volume.lock_inode(parent, Mode::Shared).await?;
         check_directory(&dir)?;
         let link = match find(volume, &dir, name).await {
-            _ if !is_ordinary(name) => return Ok(Reply::Refused),
             Err(FsError::NotFound) => return Ok(Reply::NotFound),
             found => found?,
         };
@@ -222,18 +221,17 @@ impl Fs {
                 let flags = WriteFlags { append: offset.is_none(), ..WriteFlags::default() };
                 ops::data::write(volume, ino, offset.unwrap_or(0), data, flags, caller).await.map(drop)
             }
-            Change::Create { name, permissions } if is_ordinary(name) => {
+            Change::Create { name, permissions } => {
                 let new = New::Node { kind: FileKind::Regular, rdev: (0, 0) };
                 self.forget(ops::create::create(volume, ino, name, permissions, caller, new).await?.ino, 1);
                 Ok(())
             }
             Change::Unlink { name } => ops::unlink::unlink(volume, ino, name).await,
-            Change::Rename { from, name, new_name, replaces, .. } if is_ordinary(name) && is_ordinary(new_name) => {
+            Change::Rename { from, name, new_name, replaces, .. } => {
                 let (from, to) = (EntryLocation { dir: from, name }, EntryLocation { dir: ino, name: new_name });
                 let mode = if replaces { RenameMode::Replace } else { RenameMode::NoReplace };
                 ops::rename::rename(volume, from, to, mode, caller).await
             }
-            _ => Err(FsError::Invalid("not the name of an ordinary entry")),
         }
     }
 

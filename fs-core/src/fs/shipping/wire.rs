@@ -3,14 +3,20 @@
 //! Each message has a type (u8), a count (u16) of numbers (u64 each), and then byte strings, each after its length
 //! (u16). Numbers are little-endian. A node refuses a request of an unknown type.
 
-use crate::dir::Link;
+use crate::dir::{self, Link};
+use crate::format::dirent::NAME_BYTES_MAX;
 use crate::format::receipt::{CallId, Outcome};
 use crate::types::{Caller, DirEntry, FileKind, InodeNo};
 
-/// The most data of a write, and the most bytes of names or of an attribute's value.
+/// The most data of a write, and the longest value of an attribute.
 pub(super) const DATA_BYTES_MAX: usize = 60 << 10;
 /// The most directory entries in a message.
 pub(super) const ENTRIES_MAX: usize = 128;
+
+/// Whether `name` can be that of an entry which programs create and remove. Requests have no other names.
+pub(super) fn is_ordinary(name: &[u8]) -> bool {
+    name.len() <= NAME_BYTES_MAX && name != dir::DOT && name != dir::DOT_DOT
+}
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Request<'a> {
@@ -86,7 +92,7 @@ impl Change<'_> {
 pub(super) enum Reply {
     /// Nothing was done, because the receiver does not hold the glock.
     Moved,
-    /// Nothing was done, for another reason.
+    /// Nothing was done, for another reason. This is the empty message, which the channel also sends.
     Refused,
     /// The change may have taken effect.
     Unknown,
@@ -124,7 +130,6 @@ mod kind {
     pub(super) const RENAME: u8 = 12;
 
     pub(super) const MOVED: u8 = 64;
-    pub(super) const REFUSED: u8 = 65;
     pub(super) const UNKNOWN: u8 = 66;
     pub(super) const NOT_FOUND: u8 = 67;
     pub(super) const EXISTS: u8 = 68;
@@ -223,6 +228,9 @@ impl Request<'_> {
 
     pub(super) fn decode(bytes: &[u8]) -> Option<Request<'_>> {
         let Fields { kind, numbers, strings } = decode(bytes)?;
+        if kind != kind::WRITE && !strings.iter().all(|name| is_ordinary(name)) {
+            return None;
+        }
         let (&first, numbers) = numbers.split_first()?;
         let query = |query| Some(Request::Query { ino: InodeNo::new(first)?, query });
         match (kind, numbers, strings.as_slice()) {
@@ -271,7 +279,7 @@ impl Reply {
     pub(super) fn encode(&self) -> Vec<u8> {
         match self {
             Self::Moved => encode(kind::MOVED, &[], &[]),
-            Self::Refused => encode(kind::REFUSED, &[], &[]),
+            Self::Refused => Vec::new(),
             Self::Unknown => encode(kind::UNKNOWN, &[], &[]),
             Self::NotFound => encode(kind::NOT_FOUND, &[], &[]),
             Self::Exists => encode(kind::EXISTS, &[], &[]),
@@ -301,7 +309,6 @@ impl Reply {
         let (triples, rest) = numbers.as_chunks::<3>();
         Some(match (kind, numbers.as_slice(), strings.as_slice()) {
             (kind::MOVED, [], []) => Self::Moved,
-            (kind::REFUSED, [], []) => Self::Refused,
             (kind::NOT_FOUND, [], []) => Self::NotFound,
             (kind::EXISTS, [], []) => Self::Exists,
             (kind::DONE, &[ino, formal], []) => Self::Done(Outcome { ino, formal }),
