@@ -11,6 +11,8 @@ pub struct Symptoms {
     pub size_bytes: u64,
     /// Its free space; `None` on a read-only mount.
     pub free_bytes: Option<u64>,
+    /// A peer or the disk has not replied in time, so the free space is the last that the node knows.
+    pub is_space_stale: bool,
     /// The free space in `/run`.
     pub run_free_bytes: Option<u64>,
     /// The age of the oldest request that is neither a wait for a file lock nor an administrative one.

@@ -15,14 +15,15 @@ const SPACE_MAX: Duration = Duration::from_millis(200);
 
 pub(super) async fn collect(fs: &Arc<Fs>, requests: &InFlightRequests, cluster: Option<&ClusterHandle>) -> Symptoms {
     let ms = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
-    let space = match tokio::time::timeout(SPACE_MAX, bounded::run(fs, |fs| async move { fs.statfs().await })).await {
-        Ok(Ok(Some(space))) => space,
-        _ => fs.known_statfs(),
-    };
+    let statfs = bounded::run(fs, |fs| async move { fs.statfs().await });
+    let current = tokio::time::timeout(SPACE_MAX, statfs).await.ok().and_then(Result::ok).flatten();
+    let is_space_stale = current.is_none();
+    let space = current.unwrap_or_else(|| fs.known_statfs());
     let bytes = |blocks: u64| blocks.saturating_mul(space.block_size_bytes.into());
     let mut symptoms = Symptoms::default();
     symptoms.size_bytes = bytes(space.blocks_total);
     symptoms.free_bytes = (!fs.is_read_only()).then(|| bytes(space.blocks_free));
+    symptoms.is_space_stale = is_space_stale;
     let run = rustix::fs::statvfs("/run/lunfs").ok().filter(|run| run.f_blocks > 0);
     symptoms.run_free_bytes = run.map(|run| run.f_bfree.saturating_mul(run.f_frsize));
     let mut waiting = requests.waiting(Duration::ZERO).into_iter();

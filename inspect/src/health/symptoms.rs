@@ -46,9 +46,11 @@ pub(crate) fn describe(symptoms: &Symptoms, place: &str, is_blocked: bool) -> Ve
         add(&format!("programs wait for {cause}"), detail, remedy);
     }
     if let Some(free) = symptoms.free_bytes.filter(|_| symptoms.is_full()) {
+        let caveat = if symptoms.is_space_stale { " This figure may be outdated." } else { "" };
+        let free_kib = free >> 10;
         add(
             "the volume is full",
-            format!("The volume is full: {} KiB are free, and writes beyond that fail with ENOSPC.", free >> 10),
+            format!("The volume is full: {free_kib} KiB are free, and writes beyond that fail with ENOSPC.{caveat}"),
             format!("Delete files, or enlarge the disk and run: lunfs grow {place}"),
         );
     }
