@@ -90,6 +90,8 @@ struct HoldHistory {
     /// When a peer first glimpsed the latest change.
     glimpsed_at: Duration,
     direct: DirectUse,
+    /// The node has executed a peer's change since the last demotion.
+    has_served: bool,
     /// The number of live [`TurnExtension`]s.
     extensions: u32,
 }
@@ -155,6 +157,10 @@ impl HoldPolicy {
         self.update(name, |history| history.credit = Some(CREDIT_MAX));
     }
 
+    pub(super) fn record_served_change(&self, name: Name) {
+        self.update(name, |history| history.has_served = true);
+    }
+
     /// Whether the node has recently reacquired `name` after a peer's request.
     pub(super) fn is_contended(&self, name: Name, now: Duration) -> bool {
         let began = self.update(name, |history| history.turn.as_ref().map(|turn| turn.began)).flatten();
@@ -189,6 +195,7 @@ impl HoldPolicy {
                 length: history.turn_length(),
                 pause: history.pause(),
                 is_extended: history.extensions > 0,
+                has_served: history.has_served,
             })
         })?
     }
@@ -260,7 +267,7 @@ impl GlockGuard<'_> {
         let now = self.glocks.contention().now();
         let HoldHistories { by_name, latest_cost } = &mut *self.glocks.hold_policy.0.lock();
         let Some(history) = by_name.get_mut(&self.name()) else { return };
-        history.turn = None;
+        (history.turn, history.has_served) = (None, false);
         if has_waiters || history.was_in_use {
             history.credit = Some(history.credit.map_or(CREDIT_MAX, |credit| CREDIT_MAX.min(credit + 1)));
         }
@@ -321,6 +328,7 @@ struct TurnTimes {
     length: Duration,
     pause: Duration,
     is_extended: bool,
+    has_served: bool,
 }
 
 impl Glocks {
@@ -391,12 +399,12 @@ impl Glocks {
             if now.saturating_sub(turn.began) >= turn.length {
                 break (usage, true);
             }
-            // The lookup before a change is no work, but it may wait for the disk: a turn begins with an empty cache.
-            let is_reading = usage.has_holders && !usage.is_working && usage.changes > 0;
+            // A program is not idle while it waits for a commit, or while the lookup before its change waits for the
+            // disk. Peers' calls do the same, so a server counts only its work.
+            let is_reading = usage.has_holders && !usage.is_working && usage.changes > 0 && !turn.has_served;
             let is_busy_elsewhere = is_reading || turn.is_extended || self.is_busy_with_second(name);
             let moment = (turn.pause / MOMENTS_PER_PAUSE).max(MOMENT_MIN);
-            // A program that waits for a commit is not idle.
-            let tolerated = if has_syncs() { turn.pause } else { moment };
+            let tolerated = if !turn.has_served && has_syncs() { turn.pause } else { moment };
             let gap = now.saturating_sub(usage.worked_at.max(busy_at).max(turn.began));
             if gap >= tolerated && !usage.is_working && !is_busy_elsewhere {
                 idle += (gap - tolerated).min(slept.unwrap_or(gap));
@@ -565,6 +573,21 @@ mod tests {
             }
         };
         assert_eq!(deferral(&glocks, NAME, change_every_4_ms).await, 14 * MS);
+    }
+
+    #[tokio::test]
+    async fn a_lookup_defers_a_demotion_unless_the_node_serves_peers() {
+        let glocks = contended(8 * MS).await;
+        for (serves, expected) in [(true, 8 * MS), (false, 128 * MS)] {
+            granted_for(&glocks, Mode::Exclusive).await;
+            if serves {
+                drop(glocks.lock_for_peer(NAME, true).await.unwrap());
+            }
+            let lookup = glocks.lock(NAME, Mode::Shared).await.unwrap();
+            assert_eq!(deferral(&glocks, NAME, async |_| {}).await, expected);
+            drop(lookup);
+            demote(&glocks, NAME, 8 * MS, true).await;
+        }
     }
 
     #[tokio::test]

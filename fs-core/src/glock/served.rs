@@ -94,6 +94,7 @@ impl Glocks {
             let Some(mut guard) = guard else { return Ok(None) };
             // The hold policy judges a node by its own programs.
             guard.yield_to_peers();
+            self.hold_policy.record_served_change(name);
             if invalidation.is_complete() {
                 guard.invalidation = Some(Box::new(Mutex::new(invalidation)));
                 return Ok(Some(guard));
