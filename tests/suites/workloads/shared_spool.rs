@@ -5,7 +5,7 @@ use std::fs::File;
 use std::io::{self, ErrorKind, Write};
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use fuse_mount::control::ExtendedCommand;
 use fuse_mount::control::activity::Activity;
@@ -60,12 +60,14 @@ fn deliver_across_a_kill(nodes: &mut Mounts, round: u64, victim: usize) -> Vec<S
             scope.spawn(move || {
                 let log = File::options().append(true).open(dir.join("log")).unwrap();
                 while !is_over.load(Ordering::SeqCst) {
+                    let began = Instant::now();
                     match deliver(dir, &log, &name(node, count.load(Ordering::SeqCst))) {
                         Err(_) if node == victim => return,
                         result => result.unwrap(),
                     }
                     count.fetch_add(1, Ordering::SeqCst);
-                    std::thread::sleep(Duration::from_millis(5));
+                    // A thread that hardly pauses takes the glocks, so the pause grows with the machine's load.
+                    std::thread::sleep(began.elapsed().clamp(Duration::from_millis(5), Duration::from_millis(200)));
                 }
             });
         }
