@@ -173,6 +173,8 @@ struct Search<'a> {
     loses_after: &'a BTreeMap<Pid, u64>,
     /// For each process, a change that has returned before this is durable at its failure. That spares many states.
     durable_before: BTreeMap<Pid, u64>,
+    /// Whether a change that has not returned may have been shipped, and so be lost with its server.
+    may_ship: bool,
     is_done: Vec<bool>,
     seen: HashSet<(Vec<bool>, State)>,
     /// The latest operation that no order could place.
@@ -187,13 +189,13 @@ pub(super) fn check(operations: &[Operation], loses_after: &BTreeMap<Pid, u64>) 
         |stamp| operations.iter().any(|it| [Action::Read(stamp), Action::Glimpse(stamp)].contains(&it.action));
     let is_optional = |it: &Operation| it.end.is_none() && matches!(it.action, Action::Write(stamp) if !is_read(stamp));
     let required: Vec<_> = operations.iter().copied().filter(|it| !is_optional(it)).collect();
-    if required.len() < operations.len() && find_order(&required, loses_after).is_ok() {
+    if required.len() < operations.len() && find_order(&required, loses_after, false).is_ok() {
         return Ok(());
     }
-    find_order(operations, loses_after)
+    find_order(operations, loses_after, false).or_else(|_| find_order(operations, loses_after, true))
 }
 
-fn find_order(operations: &[Operation], loses_after: &BTreeMap<Pid, u64>) -> Result<(), String> {
+fn find_order(operations: &[Operation], loses_after: &BTreeMap<Pid, u64>, may_ship: bool) -> Result<(), String> {
     let mut operations: Vec<_> = operations.iter().copied().filter(|it| it.action != Action::Nothing).collect();
     operations.sort_by_key(Operation::deadline);
     let is_done = vec![false; operations.len()];
@@ -204,7 +206,8 @@ fn find_order(operations: &[Operation], loses_after: &BTreeMap<Pid, u64>) -> Res
         (pid, operations.iter().filter(syncs).map(|it| it.start).max().unwrap_or(0))
     };
     let durable_before = loses_after.iter().map(last_sync).collect();
-    let mut search = Search { operations, loses_after, durable_before, is_done, seen: HashSet::new(), furthest: 0 };
+    let mut search =
+        Search { operations, loses_after, durable_before, may_ship, is_done, seen: HashSet::new(), furthest: 0 };
     if search.extend(&State::default()) {
         return Ok(());
     }
@@ -265,7 +268,23 @@ impl Search<'_> {
 
     /// The states in which an operation can leave the object.
     fn step(&self, state: &State, index: usize) -> Vec<State> {
-        let operation @ Operation { pid, program, action, .. } = self.operations[index];
+        let operation = self.operations[index];
+        let mut states = self.execute(state, operation);
+        if self.may_ship && operation.end.is_none() && operation.action.is_change() {
+            // Only a server that has seen the change makes a difference, and it was running when the call began.
+            let runs = |pid| {
+                let mut own = self.operations.iter().filter(|it| it.pid == pid);
+                own.clone().any(|it| it.start < operation.start) && own.any(|it| it.deadline() > operation.start)
+            };
+            for pid in self.loses_after.keys().copied().filter(|pid| *pid != operation.pid && runs(*pid)) {
+                states.extend(self.execute(state, Operation { pid, program: 0, ..operation }));
+            }
+        }
+        states
+    }
+
+    fn execute(&self, state: &State, operation: Operation) -> Vec<State> {
+        let Operation { pid, program, action, .. } = operation;
         let mut before = vec![state.clone()];
         if let Some((owner, earlier)) = state.dirty.as_ref().filter(|(owner, _)| *owner != pid) {
             if action.takes_glock() {
@@ -321,6 +340,13 @@ mod tests {
         };
         let loses_after = BTreeMap::from([(1, fails_after), (2, u64::MAX), (3, u64::MAX)]);
         check(&operations.iter().map(operation).collect::<Vec<_>>(), &loses_after).is_ok()
+    }
+
+    #[test]
+    fn a_server_may_lose_a_change_that_it_has_seen_only_if_that_has_not_returned() {
+        let history = |end| [(1, 1, 2, Read(0)), (2, 3, end, Write(7)), (1, 5, 6, Read(7)), (3, 8, 9, Read(0))];
+        assert!(is_accepted(5, &history(0)));
+        assert!(!is_accepted(5, &history(4)));
     }
 
     #[test]
