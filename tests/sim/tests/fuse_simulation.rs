@@ -23,6 +23,14 @@ fn no_seed_breaks_a_guarantee() {
     }
 }
 
+/// In these seeds, a peer looks up a name before the server's kernel has applied the reply to a rename or a create.
+#[test]
+fn a_shipped_lookup_does_not_overtake_the_kernel_of_its_server() {
+    for seed in [73_200_022, 73_200_471] {
+        assert_eq!(run(seed, "").violation, None, "seed {seed}");
+    }
+}
+
 #[test]
 fn a_seed_determines_the_trace() {
     for kind in [(Focus::Mixed, Scenario::Calm), (Focus::Mixed, Scenario::Kills), (Focus::Locks, Scenario::Kills)] {

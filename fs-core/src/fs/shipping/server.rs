@@ -103,7 +103,16 @@ impl Fs {
         if !self.holds(ino, Mode::Shared).await? {
             return Ok(Reply::Moved);
         }
+        let shows_entries = matches!(query, Query::Lookup(_) | Query::Links(_) | Query::Readdir { .. });
         let (reply, transaction) = self.bounded(self.run_query(ino, query)).await?;
+        if shows_entries {
+            // As in a demotion to shared: the reply may show a local change that the kernel has not applied yet.
+            let mut invalidation = self.volume.glocks.begin_invalidation(Name::inode(ino), Mode::Shared);
+            invalidation.taken_back().await;
+            if !invalidation.is_complete() {
+                return Ok(Reply::Refused);
+            }
+        }
         if !mutant!(ShippedLookupBeforeCommit) {
             self.volume.journal.flush_in_group(transaction).await?;
         }
