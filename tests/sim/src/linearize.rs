@@ -3,7 +3,7 @@
 //! A change is durable once a node has synced the object, another node has taken its glock, or its own node has
 //! unmounted cleanly. A peer's lookup makes only the changes of its name durable. Until then, a failure of its node can
 //! return the object to any value since the last durable one. A program that outlives the failure must then get no
-//! further result for what it has lost.
+//! further result for what it has lost. A node may also see a peer's shipped change, and lose it before its reply.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 
@@ -141,6 +141,8 @@ pub(super) struct Operation {
     pub(super) end: Option<u64>,
     pub(super) at: Micros,
     pub(super) action: Action,
+    /// A peer's change that this process has executed, and has lost in its failure.
+    pub(super) is_doomed: bool,
 }
 
 impl Operation {
@@ -154,6 +156,8 @@ struct State {
     value: Value,
     /// The process with unsynced changes, and the earlier values that its failure can restore.
     dirty: Option<(Pid, BTreeMap<Value, Loss>)>,
+    /// Those changes include a doomed one, so the failure must restore one of the values.
+    is_doomed: bool,
     /// The losses that have happened.
     losses: BTreeSet<Loss>,
 }
@@ -173,8 +177,6 @@ struct Search<'a> {
     loses_after: &'a BTreeMap<Pid, u64>,
     /// For each process, a change that has returned before this is durable at its failure. That spares many states.
     durable_before: BTreeMap<Pid, u64>,
-    /// Whether a change that has not returned may have been shipped, and so be lost with its server.
-    may_ship: bool,
     is_done: Vec<bool>,
     seen: HashSet<(Vec<bool>, State)>,
     /// The latest operation that no order could place.
@@ -183,19 +185,44 @@ struct Search<'a> {
 
 /// `loses_after` gives for each process the last invocation of an operation that succeeded. It had a lease afterwards,
 /// so no operation that returned earlier can have seen its changes undone.
-pub(super) fn check(operations: &[Operation], loses_after: &BTreeMap<Pid, u64>) -> Result<(), String> {
+/// `requested` has the changes that the returned operations have tried, whatever their results were.
+pub(super) fn check(
+    operations: &[Operation],
+    requested: &[Operation],
+    loses_after: &BTreeMap<Pid, u64>,
+) -> Result<(), String> {
     // A write that has not returned need not take effect. Those that nothing reads multiply the orders to try.
     let is_read =
         |stamp| operations.iter().any(|it| [Action::Read(stamp), Action::Glimpse(stamp)].contains(&it.action));
     let is_optional = |it: &Operation| it.end.is_none() && matches!(it.action, Action::Write(stamp) if !is_read(stamp));
     let required: Vec<_> = operations.iter().copied().filter(|it| !is_optional(it)).collect();
-    if required.len() < operations.len() && find_order(&required, loses_after, false).is_ok() {
+    if required.len() < operations.len() && find_order(&required, loses_after).is_ok() {
         return Ok(());
     }
-    find_order(operations, loses_after, false).or_else(|_| find_order(operations, loses_after, true))
+    find_order(operations, loses_after).or_else(|violation| {
+        let unreturned = operations.iter().filter(|it| it.end.is_none());
+        let doomed = unreturned.chain(requested).flat_map(|change| doomed_executions(change, operations, loses_after));
+        let extended: Vec<_> = operations.iter().copied().chain(doomed).collect();
+        if extended.len() > operations.len() && find_order(&extended, loses_after).is_ok() {
+            Ok(())
+        } else {
+            Err(violation)
+        }
+    })
 }
 
-fn find_order(operations: &[Operation], loses_after: &BTreeMap<Pid, u64>, may_ship: bool) -> Result<(), String> {
+/// The executions of `change` by each peer that has failed during it, and may have seen it.
+fn doomed_executions(change: &Operation, operations: &[Operation], loses_after: &BTreeMap<Pid, u64>) -> Vec<Operation> {
+    let may_have_served = |(&pid, &last): (&Pid, &u64)| {
+        let mut own = operations.iter().filter(|it| it.pid == pid && it.end.is_some());
+        let was_running = own.clone().any(|it| it.start < change.start) && own.any(|it| it.deadline() > change.start);
+        let may_have = pid != change.pid && change.action.is_change() && last < change.deadline() && was_running;
+        may_have.then_some(Operation { pid, program: 0, end: None, is_doomed: true, ..*change })
+    };
+    loses_after.iter().filter_map(may_have_served).collect()
+}
+
+fn find_order(operations: &[Operation], loses_after: &BTreeMap<Pid, u64>) -> Result<(), String> {
     let mut operations: Vec<_> = operations.iter().copied().filter(|it| it.action != Action::Nothing).collect();
     operations.sort_by_key(Operation::deadline);
     let is_done = vec![false; operations.len()];
@@ -206,8 +233,7 @@ fn find_order(operations: &[Operation], loses_after: &BTreeMap<Pid, u64>, may_sh
         (pid, operations.iter().filter(syncs).map(|it| it.start).max().unwrap_or(0))
     };
     let durable_before = loses_after.iter().map(last_sync).collect();
-    let mut search =
-        Search { operations, loses_after, durable_before, may_ship, is_done, seen: HashSet::new(), furthest: 0 };
+    let mut search = Search { operations, loses_after, durable_before, is_done, seen: HashSet::new(), furthest: 0 };
     if search.extend(&State::default()) {
         return Ok(());
     }
@@ -268,23 +294,7 @@ impl Search<'_> {
 
     /// The states in which an operation can leave the object.
     fn step(&self, state: &State, index: usize) -> Vec<State> {
-        let operation = self.operations[index];
-        let mut states = self.execute(state, operation);
-        if self.may_ship && operation.end.is_none() && operation.action.is_change() {
-            // Only a server that has seen the change makes a difference, and it was running when the call began.
-            let runs = |pid| {
-                let mut own = self.operations.iter().filter(|it| it.pid == pid);
-                own.clone().any(|it| it.start < operation.start) && own.any(|it| it.deadline() > operation.start)
-            };
-            for pid in self.loses_after.keys().copied().filter(|pid| *pid != operation.pid && runs(*pid)) {
-                states.extend(self.execute(state, Operation { pid, program: 0, ..operation }));
-            }
-        }
-        states
-    }
-
-    fn execute(&self, state: &State, operation: Operation) -> Vec<State> {
-        let Operation { pid, program, action, .. } = operation;
+        let operation @ Operation { pid, program, action, .. } = self.operations[index];
         let mut before = vec![state.clone()];
         if let Some((owner, earlier)) = state.dirty.as_ref().filter(|(owner, _)| *owner != pid) {
             if action.takes_glock() {
@@ -292,20 +302,28 @@ impl Search<'_> {
             } else if let Action::Lookup { name, .. } = action {
                 let mut kept = earlier.clone();
                 kept.retain(|value, _| value[name] == state.value[name]);
-                before[0].dirty = (!kept.is_empty()).then_some((*owner, kept));
+                if kept.is_empty() && state.is_doomed {
+                    before.clear();
+                } else {
+                    before[0].dirty = (!kept.is_empty()).then_some((*owner, kept));
+                }
+            }
+            if state.is_doomed && action.takes_glock() {
+                before.clear();
             }
             if self.loses_after[owner] < operation.deadline() {
                 before.extend(earlier.iter().map(|(value, loss)| {
                     let losses = state.losses.iter().chain([loss]).filter(|loss| loss.0 != 0).copied().collect();
-                    State { value: *value, dirty: None, losses }
+                    State { value: *value, dirty: None, is_doomed: false, losses }
                 }));
             }
         }
-        let apply = |State { value: old, mut dirty, losses }| {
-            let value = action.apply(old)?;
+        let apply = |State { value: old, mut dirty, is_doomed, losses }| {
+            let value = action.apply(old).filter(|_| !(is_doomed && action == Action::Sync))?;
             if action == Action::Sync {
                 dirty = None;
             } else if action.is_change()
+                && !is_doomed
                 && self.loses_after[&pid] != u64::MAX
                 && operation.deadline() > self.durable_before[&pid]
             {
@@ -317,7 +335,7 @@ impl Search<'_> {
                         (program, std::array::from_fn(|name| is_own(name) && restored[name] != value[name]));
                 }
             }
-            Some(State { value, dirty, losses })
+            Some(State { value, dirty, is_doomed: is_doomed || operation.is_doomed, losses })
         };
         before.into_iter().filter(|state| !state.has_lost(&operation)).filter_map(apply).collect()
     }
@@ -337,9 +355,10 @@ mod tests {
             end: (end > 0).then_some(end),
             at: 0,
             action,
+            is_doomed: false,
         };
         let loses_after = BTreeMap::from([(1, fails_after), (2, u64::MAX), (3, u64::MAX)]);
-        check(&operations.iter().map(operation).collect::<Vec<_>>(), &loses_after).is_ok()
+        check(&operations.iter().map(operation).collect::<Vec<_>>(), &[], &loses_after).is_ok()
     }
 
     #[test]
@@ -367,19 +386,27 @@ mod tests {
     #[test]
     fn a_program_must_not_see_the_loss_of_its_own_write() {
         let is_accepted = |program| {
-            let write = Operation { pid: 1, program: 7, start: 1, end: Some(2), at: 0, action: Write(5) };
-            let read = Operation { pid: 2, program, start: 3, end: Some(4), at: 0, action: Read(0) };
-            check(&[write, read], &BTreeMap::from([(1, 1), (2, 3)])).is_ok()
+            let write =
+                Operation { pid: 1, program: 7, start: 1, end: Some(2), at: 0, action: Write(5), is_doomed: false };
+            let read = Operation { pid: 2, program, start: 3, end: Some(4), at: 0, action: Read(0), is_doomed: false };
+            check(&[write, read], &[], &BTreeMap::from([(1, 1), (2, 3)])).is_ok()
         };
         assert!(is_accepted(8) && !is_accepted(7));
     }
 
     #[test]
     fn two_failures_can_undo_two_writes() {
-        let write =
-            |pid, start, stamp| Operation { pid, program: 0, start, end: Some(start + 1), at: 0, action: Write(stamp) };
+        let write = |pid, start, stamp| Operation {
+            pid,
+            program: 0,
+            start,
+            end: Some(start + 1),
+            at: 0,
+            action: Write(stamp),
+            is_doomed: false,
+        };
         let operations = [write(1, 1, 7), write(2, 3, 8), Operation { action: Read(0), ..write(3, 5, 0) }];
-        assert_eq!(check(&operations, &BTreeMap::from([(1, 1), (2, 3), (3, 5)])), Ok(()));
+        assert_eq!(check(&operations, &[], &BTreeMap::from([(1, 1), (2, 3), (3, 5)])), Ok(()));
     }
 
     #[test]
