@@ -20,7 +20,7 @@ use rustix::fs::{Mode, OFlags};
 /// A stale entry may expire before a scenario reads it, so detecting a mutant on a real mount is a search. Only the
 /// soak does that. The mount simulation has a witness for each of these mutants.
 fn search_length() -> u64 {
-    need::amounts(0, 10, 10)
+    need::amounts(0, 60, 60)
 }
 
 const OLD_KERNEL: &str = "NoDirectMappings";
