@@ -46,7 +46,7 @@ impl KernelCache {
         let owner = owner_of(attr);
         let probe = self.running_probe();
         let mut table = self.table.lock();
-        table.confirm_access(requester::thread());
+        table.confirm_replacement(requester::thread());
         let omits_opens = table.omits_opens && attr.kind == FileKind::Regular;
         let inode = table.track(node);
         inode.omits_opens = omits_opens;

@@ -13,17 +13,20 @@ use crate::coherence::table::CacheTable;
 use crate::coherence::timeouts::SHORT;
 use crate::kernel::{Attributes, Entry, Errno, FuseNodeId, Process, requester};
 
-/// Limits `unapplied_access`. When it is full it is cleared, and probes confirm those changes of mode or owner instead.
+/// Limits `unapplied`. When it is full it is cleared, and probes confirm those updates instead.
 const THREADS_MAX: usize = 4096;
 
 impl CacheTable {
-    /// Records that `thread` has sent a new request, so the kernel has applied the mode and owner in its last reply.
-    pub(super) fn confirm_access(&mut self, thread: u32) {
-        if let Some((node, change)) = self.attributes.unapplied_access.remove(&thread)
-            && let Some(cached) = self.inodes.get_mut(&node).and_then(|inode| inode.attributes.as_mut())
-            && cached.access_replied == change
-        {
+    /// Records that `thread` has sent a new request, so the kernel has applied the attributes in its last reply.
+    pub(super) fn confirm_replacement(&mut self, thread: u32) {
+        let Some((node, change)) = self.attributes.unapplied.remove(&thread) else { return };
+        let Some(cached) = self.inodes.get_mut(&node).and_then(|inode| inode.attributes.as_mut()) else { return };
+        if cached.access_replied == change {
             cached.access_confirmed = cached.access_confirmed.max(change);
+        }
+        // While the update counts as pending, no probe can confirm a later change of the mode, such as that by an ACL.
+        if cached.size.is_replacing() {
+            cached.size.note_new_call(thread);
         }
     }
 }
@@ -58,10 +61,10 @@ impl UpdateGuard<'_> {
             cached.note_access(attr);
             cached.is_owner_exact = true;
             cached.access_replied = cached.access_changes;
-            (cached.access_confirmed < cached.access_changes).then_some(cached.access_changes)
+            cached.access_changes
         });
-        if let Some(change) = change.flatten().filter(|_| requester::thread() != 0) {
-            let threads = &mut self.cache.table.lock().attributes.unapplied_access;
+        if let Some(change) = change.filter(|_| requester::thread() != 0) {
+            let threads = &mut self.cache.table.lock().attributes.unapplied;
             if threads.len() >= THREADS_MAX {
                 threads.clear();
             }
@@ -89,7 +92,7 @@ impl KernelCache {
     pub(in super::super) fn begin_update(&self, node: FuseNodeId, effect: SizeEffect) -> UpdateGuard<'_> {
         let thread = requester::thread();
         let sequence = requester::intent().sequence;
-        self.table.lock().confirm_access(thread);
+        self.table.lock().confirm_replacement(thread);
         let begin = |cached: &mut CachedAttributes| {
             (cached.size.begin(thread, sequence, effect), cached.size.pending_change().is_some())
         };
