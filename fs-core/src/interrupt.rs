@@ -16,6 +16,7 @@ use futures_util::future::{Either, select};
 
 use crate::env::Env;
 use crate::error::FsError;
+use crate::glock::calls::CallRecord;
 
 #[doc(hidden)]
 pub use crate::compat::interrupt::*;
@@ -28,6 +29,12 @@ pub trait Interrupt: Send + Sync {
     /// Called when the operation is about to change the volume.
     #[doc(hidden)]
     fn on_change(&self) {}
+
+    /// Where the operation records a change that it ships, instead of calling `on_change`.
+    #[doc(hidden)]
+    fn call_record(&self) -> Option<&dyn CallRecord> {
+        None
+    }
 }
 
 /// Interrupts each wait after the given duration.
@@ -132,7 +139,16 @@ pub(crate) fn mark_uninterruptible() {
     });
 }
 
-fn set_uninterruptible(is_uninterruptible: bool) {
+/// Calls `action` with the current operation's record of its shipped change, if the host keeps one.
+pub(crate) fn with_call_record<T>(action: impl FnOnce(&dyn CallRecord) -> T) -> Option<T> {
+    CURRENT.with_borrow(|current| {
+        let mut scopes = std::iter::successors(current.as_ref(), |scope| scope.outer.as_ref());
+        scopes.find_map(|scope| scope.interrupt.call_record()).map(action)
+    })
+}
+
+/// Unlike [`mark_uninterruptible`], this does not tell the host of a change.
+pub(crate) fn set_uninterruptible(is_uninterruptible: bool) {
     CURRENT.with_borrow(|current| {
         if let Some(scope) = current {
             scope.is_uninterruptible.store(is_uninterruptible, Ordering::Relaxed);

@@ -10,9 +10,12 @@ use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
 use super::block_size::BlockSize;
 use super::dinode;
+use super::log::Writer;
 use super::system_files::RawStatfs;
 
 const FIRST_BYTE: usize = dinode::HEADER_BYTES + size_of::<RawStatfs>();
+/// The bits of a call's number below its epoch.
+pub(crate) const COUNT_BITS: u32 = 40;
 
 /// Identifies a shipped change, and the slot for its receipt.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -20,7 +23,17 @@ pub(crate) struct CallId {
     pub(crate) slot: usize,
     /// The requester's incarnation.
     pub(crate) requester: u64,
+    /// It begins with the epoch, so it grows even if the slot passes to another requester.
     pub(crate) number: u64,
+}
+
+/// What a slot says about a change.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Finding {
+    Applied(Outcome),
+    Absent,
+    /// The slot has the receipt of a change with a higher number, which may have replaced this one's.
+    Reused,
 }
 
 /// The inode that a change has created or moved; zero for other changes.
@@ -46,6 +59,17 @@ struct RawReceipt {
 }
 
 impl CallId {
+    /// The change number `count` of `requester`, which it makes in `epoch`.
+    pub(crate) fn new(slot: usize, requester: Writer, epoch: u64, count: u64) -> Self {
+        let requester = u64::from(requester.slot) << 32 | u64::from(requester.generation);
+        Self { slot, requester, number: epoch << COUNT_BITS | count & ((1 << COUNT_BITS) - 1) }
+    }
+
+    #[allow(clippy::cast_possible_truncation)] // It takes the two halves.
+    pub(crate) const fn requester(&self) -> Writer {
+        Writer { slot: (self.requester >> 32) as u32, generation: self.requester as u32 }
+    }
+
     /// Whether the slot exists on a volume with this block size.
     pub(crate) const fn fits(&self, size: BlockSize) -> bool {
         self.slot < (size.bytes() - FIRST_BYTE) / size_of::<RawReceipt>()
@@ -56,11 +80,15 @@ impl CallId {
         start..start.saturating_add(size_of::<RawReceipt>())
     }
 
-    /// The outcome of the change, if the dinode `block` has its receipt.
-    pub(crate) fn outcome_in(&self, block: &[u8]) -> Option<Outcome> {
-        let raw = RawReceipt::ref_from_bytes(block.get(self.bytes())?).ok()?;
-        let is_same_call = raw.requester.get() == self.requester && raw.number.get() == self.number;
-        is_same_call.then(|| Outcome { ino: raw.ino.get(), formal: raw.formal.get() })
+    /// Looks for the change's receipt in the dinode `block`.
+    pub(crate) fn find_in(&self, block: &[u8]) -> Finding {
+        match block.get(self.bytes()).and_then(|bytes| RawReceipt::ref_from_bytes(bytes).ok()) {
+            Some(raw) if (raw.requester.get(), raw.number.get()) == (self.requester, self.number) => {
+                Finding::Applied(Outcome { ino: raw.ino.get(), formal: raw.formal.get() })
+            }
+            Some(raw) if raw.number.get() > self.number => Finding::Reused,
+            _ => Finding::Absent,
+        }
     }
 }
 

@@ -52,6 +52,9 @@ pub enum Delivery {
 
 /// Carries calls between the members of the cluster.
 pub trait CallChannel: Send + Sync {
+    /// The number of the current epoch, or 0 if this node is no member.
+    fn epoch(&self) -> u64;
+
     /// Asks the lock manager for the only peer that holds `name`.
     fn holder(&self, name: Name) -> BoxFuture<'_, Holder>;
 
@@ -73,6 +76,25 @@ pub trait IncomingCall: Send + Sync {
     /// Whether the session of the call still exists. If so, no lock of the requester has passed to another node.
     fn is_current(&self) -> bool;
 
+    /// Whether `node` has sent this call, or is no longer a member.
+    fn is_sender_or_gone(&self, node: Writer) -> bool;
+
     /// Sends the reply.
     fn reply(&self, reply: &[u8]);
+}
+
+/// A shipped change, in a form that another process can use.
+pub type CallWords = [u64; 4];
+
+/// A host's record of the change that one operation has shipped. The record outlives the mount. The host can then repeat
+/// the operation on its next mount, where it takes effect only if it has not yet.
+pub trait CallRecord: Send + Sync {
+    /// Records a change before it is sent, with its `data` if it is a write. Returns false if it must not be sent.
+    fn store(&self, call: CallWords, data: &[u8]) -> bool;
+
+    /// Records that the change has not taken effect, and never will.
+    fn clear(&self);
+
+    /// The change that an earlier mount has shipped for this operation.
+    fn inherited(&self) -> Option<CallWords>;
 }

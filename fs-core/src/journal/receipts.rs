@@ -5,7 +5,7 @@ use std::time::Duration;
 use super::log::Journal;
 use super::pending::owner_of;
 use crate::error::FsError;
-use crate::format::receipt::{CallId, Outcome};
+use crate::format::receipt::{CallId, Finding};
 use crate::types::InodeNo;
 
 impl Journal {
@@ -23,10 +23,10 @@ impl Journal {
         state.sealed.as_ref().filter(|(_, pending)| pending.is_structural()).map_or(0, |(number, _)| *number)
     }
 
-    /// The outcome of a change that this journal's node has applied, and a transaction that includes its receipt.
-    pub(crate) fn receipt(&self, id: CallId) -> Option<(Outcome, u64)> {
-        let outcome = id.outcome_in(&self.cache.get(self.statfs_change.addr())?)?;
-        Some((outcome, self.state.lock().running.number))
+    /// Looks for the receipt of a change in this journal. Also returns a transaction that includes the result.
+    pub(crate) fn receipt(&self, id: CallId) -> Option<(Finding, u64)> {
+        let finding = id.find_in(&self.cache.get(self.statfs_change.addr())?);
+        Some((finding, self.state.lock().running.number))
     }
 
     /// As [`Journal::flush`], in a commit that concurrent callers share.

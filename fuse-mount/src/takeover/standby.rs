@@ -346,7 +346,7 @@ impl StandbyState {
         if slot.opcode() == Opcode::WRITE && slot.locks_pages() {
             self.rereading.lock().insert(slot.node());
         }
-        self.send(slot, errno.0);
+        self.send(slot, slot.limit_error(errno.0));
         if slot.opcode() == Opcode::WRITE && slot.locks_pages() {
             mark_unwritten(&self.ledger, slot.node());
         }

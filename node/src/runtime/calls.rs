@@ -73,8 +73,12 @@ fn node_of(writer: Writer) -> dlm::NodeId {
     dlm::NodeId { slot: writer.slot.try_into().unwrap_or(u16::MAX), generation: writer.generation }
 }
 
+fn is_member(node: Writer, epoch: &Epoch) -> bool {
+    epoch.members.iter().any(|member| writer(*member) == node)
+}
+
 fn exists_in(session: Session, epoch: &Epoch) -> bool {
-    [session.own, session.peer].iter().all(|end| epoch.members.iter().any(|node| writer(*node) == *end))
+    is_member(session.own, epoch) && is_member(session.peer, epoch)
 }
 
 fn exists(session: Session, member: &Member) -> bool {
@@ -168,6 +172,10 @@ impl Calls {
 }
 
 impl CallChannel for ClusterLocks {
+    fn epoch(&self) -> u64 {
+        self.member().map_or(0, |member| member.inspect(|node| node.membership().epoch().number))
+    }
+
     fn holder(&self, name: Name) -> BoxFuture<'_, Holder> {
         Box::pin(async move {
             let (&[holder], Ok(member)) = (self.holders(name).await.as_slice(), self.member()) else {
@@ -214,6 +222,11 @@ impl IncomingCall for PeerCall {
 
     fn is_current(&self) -> bool {
         self.member.upgrade().is_some_and(|member| exists(self.session, &member))
+    }
+
+    fn is_sender_or_gone(&self, node: Writer) -> bool {
+        let is_gone = |member: Member| member.inspect(|own| !is_member(node, own.membership().epoch()));
+        node == self.session.peer || self.member.upgrade().is_some_and(is_gone)
     }
 
     fn reply(&self, reply: &[u8]) {

@@ -99,8 +99,9 @@ def sharer(name, _):
         (SPOOL / "tmp" / name).write_text(name)
     with timed():
         (SPOOL / "tmp" / name).rename(SPOOL / "new" / name)
-    with timed(), open(SPOOL / "log", "a") as log:
-        log.write(f"\n{name}\n")
+    # A buffered file would repeat a failed write when it is closed.
+    with timed(), open(SPOOL / "log", "ab", buffering=0) as log:
+        log.write(f"\n{name}\n".encode())
     return "done"
 
 

@@ -1,11 +1,12 @@
 //! Ships writes, creates, unlinks and renames. Each returns `None` if the caller must run the operation itself.
 
-use super::requester::after_change;
+use super::doubt::inherited_call;
+use super::requester::{Shipped, after_change};
 use super::wire::{Change, DATA_BYTES_MAX, is_ordinary};
 use crate::error::FsError;
 use crate::fs::Fs;
 use crate::glock::service::{Mode, Name};
-use crate::interrupt::mark_uninterruptible;
+use crate::interrupt::set_uninterruptible;
 use crate::ops::handle::{self, Orphan};
 use crate::ops::rename::EntryLocation;
 use crate::types::{Attr, Caller, InodeNo, RenameMode, WriteFlags};
@@ -20,7 +21,8 @@ impl Fs {
         caller: Caller,
     ) -> Result<Option<u32>, FsError> {
         let is_small = (1..=DATA_BYTES_MAX).contains(&data.len()) && offset <= i64::MAX.unsigned_abs();
-        if !is_small || self.volume.glocks.has(Name::deferred(ino), Mode::Shared) {
+        let is_deferred = self.volume.glocks.has(Name::deferred(ino), Mode::Shared);
+        if !is_small || is_deferred && inherited_call().is_none() {
             return Ok(None);
         }
         let change = Change::Write { offset: (!flags.append).then_some(offset), data };
@@ -43,15 +45,17 @@ impl Fs {
             return Ok(None);
         }
         let change = Change::Create { name, permissions };
-        let Some((outcome, server)) = self.ship(dir, change, caller).await? else { return Ok(None) };
+        let Some(Shipped { outcome, call }) = self.ship(dir, change, caller).await? else { return Ok(None) };
         let ino = InodeNo::new(outcome.ino).ok_or(FsError::Bug("a peer has created no inode"))?;
         let attr = match self.open_created((dir, name), ino, outcome.formal).await {
             // Another node has already removed the file and freed it. The caller gets an equally unlinked one.
             Err(FsError::Stale) => self.tmpfile(dir, permissions, caller).await,
             opened => opened,
         };
-        self.volume.glocks.routes.note_new_file(ino, server, self.volume.glocks.contention().now());
-        mark_uninterruptible();
+        if let Some((server, _slot)) = call {
+            self.volume.glocks.routes.note_new_file(ino, server, self.volume.glocks.contention().now());
+        }
+        set_uninterruptible(true);
         attr.map(Some).map_err(after_change)
     }
 
@@ -98,7 +102,7 @@ impl Fs {
             replaces: mode == RenameMode::Replace,
             cached_source: credentials.and_then(|credentials| credentials.cached_target(from.dir, from.name)),
         };
-        let Some((outcome, _)) = self.ship(to.dir, change, caller).await? else { return Ok(None) };
+        let Some(Shipped { outcome, .. }) = self.ship(to.dir, change, caller).await? else { return Ok(None) };
         if let Some(moved) = InodeNo::new(outcome.ino) {
             self.volume.refs.forget_entry(moved);
             self.volume.note_entry(moved, to.dir, to.name);

@@ -5,36 +5,69 @@
 
 use std::time::Duration;
 
-use super::wire::{Reply, Request};
+use super::requester::after_change;
+use super::wire::{Reply, Request, id_from, id_numbers};
 use crate::blocks::Blocks;
 use crate::error::FsError;
 use crate::format::meta::BlockKind;
-use crate::format::receipt::{CallId, Outcome};
+use crate::format::receipt::{CallId, Finding, Outcome};
 use crate::fs::Fs;
-use crate::glock::calls::Holder;
+use crate::glock::calls::{CallWords, Holder};
 use crate::glock::service::{Mode, Name};
-use crate::interrupt::unless_interrupted;
+use crate::interrupt::{unless_interrupted, with_call_record};
 use crate::mount::jindex;
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 const RETRIES_PER_WARNING: u64 = 150;
 
-/// The result of one search for a receipt.
-enum Search {
-    Ended(Option<Outcome>),
-    Undecided,
+/// The words under which a host records the change `id`, whose server uses the journal `jid`.
+pub(super) fn call_words(jid: u32, id: CallId) -> CallWords {
+    let [slot, requester, number] = id_numbers(id);
+    [jid.into(), slot, requester, number]
+}
+
+/// The change that an earlier mount has shipped for the current operation.
+pub(super) fn inherited_call() -> Option<CallWords> {
+    with_call_record(|record| record.inherited()).flatten()
 }
 
 impl Fs {
-    /// The outcome of the change, or `None` if it has not taken effect and never will.
-    pub(super) async fn find_receipt(&self, jid: u32, id: CallId) -> Result<Option<Outcome>, FsError> {
+    /// The outcome of an earlier mount's change, or `None` if it has not taken effect and never will.
+    pub(super) async fn resolve_inherited(&self, [jid, id @ ..]: CallWords) -> Result<Option<Outcome>, FsError> {
+        let (jid, id) = u32::try_from(jid).ok().zip(id_from(id)).ok_or(FsError::Unanswered)?;
+        let finding = self.find_receipt(jid, id).await.map_err(after_change)?;
+        tracing::debug!(?finding, "looked for the receipt of a change of the previous daemon");
+        match finding {
+            Finding::Applied(outcome) => Ok(Some(outcome)),
+            Finding::Absent => {
+                with_call_record(|record| record.clear());
+                Ok(None)
+            }
+            Finding::Reused => {
+                tracing::warn!("a change of the previous daemon fails with EIO: a later one has replaced its receipt");
+                Err(FsError::Unanswered)
+            }
+        }
+    }
+
+    /// Looks for a receipt in this node's journal, and makes the result durable.
+    pub(super) async fn own_receipt(&self, id: CallId) -> Result<Finding, FsError> {
+        let Some((finding, transaction)) = self.volume.journal.receipt(id) else { return Ok(Finding::Absent) };
+        if matches!(finding, Finding::Applied(_)) {
+            self.volume.journal.flush(transaction).await?;
+        }
+        Ok(finding)
+    }
+
+    /// Looks for a receipt once the change can no longer take effect.
+    pub(super) async fn find_receipt(&self, jid: u32, id: CallId) -> Result<Finding, FsError> {
         let (mut races, mut retries) = (0, 0_u64);
         loop {
             self.volume.disk.health.check()?;
             self.volume.glocks.wait_for_lease().await?;
             match self.search_receipt(jid, id).await {
-                Ok(Search::Ended(outcome)) => return Ok(outcome),
-                Ok(Search::Undecided) => {}
+                Ok(Some(finding)) => return Ok(finding),
+                Ok(None) => {}
                 // A node of an older release may be writing the block.
                 Err(error) if self.volume.may_have_raced(&error, races) => races += 1,
                 Err(error) => return Err(error),
@@ -47,15 +80,21 @@ impl Fs {
         }
     }
 
-    async fn search_receipt(&self, jid: u32, id: CallId) -> Result<Search, FsError> {
+    /// `None`: it is too early to tell.
+    async fn search_receipt(&self, jid: u32, id: CallId) -> Result<Option<Finding>, FsError> {
+        // The server has ended too, and this mount has taken its journal.
+        if jid == self.volume.journal.jid() {
+            return self.own_receipt(id).await.map(Some);
+        }
         let (glocks, name) = (&self.volume.glocks, Name::journal(jid));
         let channel = glocks.calls().ok_or(FsError::Withdrawn)?;
         let holder = unless_interrupted(channel.holder(name)).await?;
         if let Holder::Server(session) = holder {
             return Ok(match self.ask(session, name, &Request::Receipt { jid, id }).await? {
-                Reply::Done(outcome) => Search::Ended(Some(outcome)),
-                Reply::NotFound => Search::Ended(None),
-                _ => Search::Undecided,
+                Reply::Done(outcome) => Some(Finding::Applied(outcome)),
+                Reply::NotFound => Some(Finding::Absent),
+                Reply::Exists => Some(Finding::Reused),
+                _ => None,
             });
         }
         // Other nodes try the journal's glock only under this one, and would take it for a sign of use.
@@ -64,11 +103,11 @@ impl Fs {
             Some(unused) => unused.demote(Mode::Unlocked),
             // That node has taken the journal after its replay, and keeps the receipts as they are.
             None if holder == Holder::Older || mutant!(ReceiptReadBeforeReplay) => {}
-            None => return Ok(Search::Undecided),
+            None => return Ok(None),
         }
         let files = jindex::node_files(&self.volume, "statfs_change").await?;
         let (_, file) = files.get(jid as usize).ok_or(FsError::Bug("a peer has named an unknown journal"))?;
         let on_disk = self.volume.cache.since(self.volume.cache.grant_counter().next());
-        Ok(Search::Ended(id.outcome_in(&on_disk.meta(file.addr(), BlockKind::DINODE).await?)))
+        Ok(Some(id.find_in(&on_disk.meta(file.addr(), BlockKind::DINODE).await?)))
     }
 }

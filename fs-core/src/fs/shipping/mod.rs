@@ -7,7 +7,8 @@
 //! * A reply depends on no uncommitted change of a directory entry, and a change is durable before its reply. The
 //!   failure of the server therefore undoes nothing that a requester was told. Attributes are those of a glimpse.
 //! * A change is one transaction, which includes its *receipt*. A requester that gets no reply looks for the receipt,
-//!   and repeats the change only if there is none. It reuses the receipt's slot only after that.
+//!   and repeats the change only if there is none. It reuses the receipt's slot only after that. If its mount ends
+//!   first, the host's next mount looks for the receipt.
 //! * The server applies a change only while the session of its call exists.
 //! * The server reports only success, `NotFound` and `Exists`. It refuses a call that meets any other error, or waits
 //!   too long, and the requester then runs the operation itself.
@@ -25,6 +26,7 @@ use std::sync::atomic::AtomicU64;
 
 use parking_lot::Mutex;
 
+use crate::format::receipt::COUNT_BITS;
 use crate::types::Timestamp;
 use crate::types::options::{MountOptions, NewOwner};
 
@@ -34,14 +36,14 @@ pub(super) struct Shipping {
     requested: Slots,
     /// Those of the peers' changes that this node is executing.
     served: Slots,
-    /// The number of the next change.
+    /// Counts the changes.
     calls: AtomicU64,
 }
 
 impl Shipping {
-    /// Generations begin again in a new cluster area, so the numbers of a mount begin with the time.
+    /// Generations and epochs begin again in a new cluster area, so the count of a mount begins with the time.
     pub(super) fn new(now: Timestamp) -> Self {
-        let calls = AtomicU64::new(now.as_ms().cast_unsigned() << 20);
+        let calls = AtomicU64::new(now.as_ms().cast_unsigned() % (1 << (COUNT_BITS - 1)));
         Self { requested: Slots::default(), served: Slots::default(), calls }
     }
 }

@@ -2,15 +2,16 @@
 
 use std::sync::atomic::Ordering;
 
+use super::doubt::{call_words, inherited_call};
 use super::wire::{Change, Query, Reply, Request};
 use super::{SlotGuard, semantics_of};
 use crate::error::FsError;
-use crate::format::receipt::{CallId, Outcome};
+use crate::format::receipt::{CallId, Finding, Outcome};
 use crate::fs::Fs;
 use crate::glock::calls::{Delivery, Holder, Session};
 use crate::glock::routes::{Access, Server};
 use crate::glock::service::{Mode, Name};
-use crate::interrupt::{InterruptibleSteps, mark_uninterruptible, unless_interrupted};
+use crate::interrupt::{InterruptibleSteps, set_uninterruptible, unless_interrupted, with_call_record};
 use crate::types::{Caller, InodeNo};
 
 /// The most offers and calls with which an operation follows a glock that moves. It then requests the glock.
@@ -18,9 +19,16 @@ const ATTEMPTS_MAX: usize = 6;
 /// The receipt slots of each journal's node, and so the most changes that it has in flight.
 const SLOTS_PER_NODE: usize = 8;
 
+/// A shipped change that has taken effect.
+pub(super) struct Shipped<'a> {
+    pub(super) outcome: Outcome,
+    /// The server, and the slot that keeps the receipt from being replaced. `None` if an earlier mount was the requester.
+    pub(super) call: Option<(Server, SlotGuard<'a>)>,
+}
+
 impl Fs {
     pub(super) fn may_ship(&self, ino: InodeNo) -> bool {
-        self.is_shared() && self.volume.glocks.routes.is_known(ino)
+        self.is_shared() && (self.volume.glocks.routes.is_known(ino) || inherited_call().is_some())
     }
 
     /// Runs `ship` if `ino` has been contended. `None`: the caller must run the operation itself.
@@ -122,9 +130,20 @@ impl Fs {
         ino: InodeNo,
         change: Change<'_>,
         caller: Caller,
-    ) -> Result<Option<(Outcome, Server)>, FsError> {
+    ) -> Result<Option<Shipped<'_>>, FsError> {
         let (volume, journal) = (&self.volume, &self.volume.journal);
         let inodes = &change.inodes(ino);
+        let changes_entries = !matches!(change, Change::Write { .. });
+        let outdate_entries = async || {
+            for ino in inodes.iter().filter(|_| changes_entries) {
+                self.outdate_kernel_cache(*ino).await;
+            }
+        };
+        if let Some(call) = inherited_call() {
+            let outcome = self.resolve_inherited(call).await?;
+            outdate_entries().await;
+            return Ok(outcome.map(|outcome| Shipped { outcome, call: None }));
+        }
         if volume.check_writable().is_err() || volume.is_frozen() {
             return Ok(None);
         }
@@ -133,7 +152,6 @@ impl Fs {
         let thread = volume.disk.credentials.get().and_then(|credentials| credentials.thread());
         let Some(remote) = self.admit(inodes, Access::Change { thread }).await? else { return Ok(None) };
         let Some(slot) = self.claim_slot() else { return Ok(None) };
-        let changes_entries = !matches!(change, Change::Write { .. });
         if changes_entries {
             // A node's directory changes become durable in order.
             journal.flush(journal.last_structural_change()).await?;
@@ -141,18 +159,17 @@ impl Fs {
         let began = volume.glocks.contention().now();
         let replied =
             self.call_server(remote, |server| self.send_change(server, (ino, change), caller, slot.slot)).await;
-        for ino in inodes.iter().filter(|_| changes_entries) {
-            self.outdate_kernel_cache(*ino).await;
-        }
+        outdate_entries().await;
         let Some((reply, server)) = replied? else { return Ok(None) };
         volume.glocks.contention().note_shipped(Name::inode(ino), began);
         inodes.iter().for_each(|ino| volume.glocks.routes.set_server(*ino, Some(server)));
         match reply {
-            // A create has further steps, which may wait for a failed node.
-            Reply::Done(outcome) if matches!(change, Change::Create { .. }) => Ok(Some((outcome, server))),
             Reply::Done(outcome) => {
-                mark_uninterruptible();
-                Ok(Some((outcome, server)))
+                // A create has further steps, which may wait for a failed node.
+                if !matches!(change, Change::Create { .. }) {
+                    set_uninterruptible(true);
+                }
+                Ok(Some(Shipped { outcome, call: Some((server, slot)) }))
             }
             Reply::Exists => Err(FsError::Exists),
             _ => Err(FsError::NotFound),
@@ -173,12 +190,17 @@ impl Fs {
         slot: usize,
     ) -> Result<Reply, FsError> {
         let Some(channel) = self.volume.glocks.calls() else { return Ok(Reply::Refused) };
-        let id = self.new_call_id(server.session, slot);
+        let id =
+            CallId::new(slot, server.session.own, channel.epoch(), self.shipping.calls.fetch_add(1, Ordering::Relaxed));
+        let data = if let Change::Write { data, .. } = change { data } else { &[] };
+        if with_call_record(|record| record.store(call_words(server.jid, id), data)) == Some(false) {
+            return Ok(Reply::Refused);
+        }
         let request = Request::Change { ino, id, caller, change }.encode();
         // While the session exists, the change can still take effect. A killed process must keep its file locks until
         // then.
         let steps = InterruptibleSteps::begin();
-        mark_uninterruptible();
+        set_uninterruptible(true);
         let delivery = channel.call(server.session, Name::inode(ino), &request).await;
         steps.done();
         let reply = match delivery {
@@ -186,16 +208,19 @@ impl Fs {
             Delivery::Unsent => Reply::Moved,
             Delivery::Lost => Reply::Unknown,
         };
-        match reply {
-            Reply::Moved | Reply::Refused | Reply::NotFound | Reply::Exists | Reply::Done(_) => Ok(reply),
-            _ if mutant!(ReceiptIgnored) => Ok(Reply::Moved),
-            _ => Ok(self.find_receipt(server.jid, id).await.map_err(after_change)?.map_or(Reply::Moved, Reply::Done)),
+        let reply = match reply {
+            Reply::Moved | Reply::Refused | Reply::NotFound | Reply::Exists | Reply::Done(_) => reply,
+            _ if mutant!(ReceiptIgnored) => Reply::Moved,
+            _ => match self.find_receipt(server.jid, id).await.map_err(after_change)? {
+                Finding::Applied(outcome) => Reply::Done(outcome),
+                // This mount holds the slot, so a higher number is from an earlier cluster area.
+                Finding::Absent | Finding::Reused => Reply::Moved,
+            },
+        };
+        if !matches!(reply, Reply::Done(_)) {
+            with_call_record(|record| record.clear());
         }
-    }
-
-    fn new_call_id(&self, session: Session, slot: usize) -> CallId {
-        let requester = u64::from(session.own.slot) << 32 | u64::from(session.own.generation);
-        CallId { slot, requester, number: self.shipping.calls.fetch_add(1, Ordering::Relaxed) }
+        Ok(reply)
     }
 
     /// Tells the host that no glock covers what it has just learned about a directory, as if a peer had taken the

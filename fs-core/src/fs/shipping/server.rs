@@ -10,7 +10,7 @@ use super::semantics_of;
 use super::wire::{Change, DATA_BYTES_MAX, ENTRIES_MAX, Query, Reply, Request};
 use crate::error::FsError;
 use crate::format::dinode::Dinode;
-use crate::format::receipt::{CallId, Outcome};
+use crate::format::receipt::{CallId, Finding, Outcome};
 use crate::fs::Fs;
 use crate::glock::calls::IncomingCall;
 use crate::glock::served::{self, ServedChange};
@@ -256,14 +256,15 @@ impl Fs {
         Ok(reply)
     }
 
-    /// The session of this call is current, so that of the change has ended, or the change has had its reply. Unless it
-    /// holds its slot now, it can no longer take effect.
+    /// The change has had its reply, or its session has ended. Unless it holds its slot now, it can no longer take effect.
     async fn show_receipt(&self, call: &dyn IncomingCall, jid: u32, id: CallId) -> Result<Reply, FsError> {
-        let journal = &self.volume.journal;
-        let slot = (jid == journal.jid() && call.is_current()).then(|| self.shipping.served.claim(id.slot));
+        let is_final = jid == self.volume.journal.jid() && call.is_current() && call.is_sender_or_gone(id.requester());
+        let slot = is_final.then(|| self.shipping.served.claim(id.slot));
         let Some(_slot) = slot.flatten() else { return Ok(Reply::Unknown) };
-        let Some((outcome, transaction)) = journal.receipt(id) else { return Ok(Reply::NotFound) };
-        journal.flush(transaction).await?;
-        Ok(Reply::Done(outcome))
+        Ok(match self.own_receipt(id).await? {
+            Finding::Applied(outcome) => Reply::Done(outcome),
+            Finding::Absent => Reply::NotFound,
+            Finding::Reused => Reply::Exists,
+        })
     }
 }

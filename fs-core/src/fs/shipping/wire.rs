@@ -181,11 +181,11 @@ fn decode(bytes: &[u8]) -> Option<Fields<'_>> {
     rest.is_empty().then_some(Fields { kind, numbers, strings })
 }
 
-fn id_numbers(id: CallId) -> [u64; 3] {
+pub(super) fn id_numbers(id: CallId) -> [u64; 3] {
     [id.slot as u64, id.requester, id.number]
 }
 
-fn id_from([slot, requester, number]: [u64; 3]) -> Option<CallId> {
+pub(super) fn id_from([slot, requester, number]: [u64; 3]) -> Option<CallId> {
     Some(CallId { slot: slot.try_into().ok()?, requester, number })
 }
 

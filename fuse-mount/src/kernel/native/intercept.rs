@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
+use fs_core::glock::calls::CallRecord;
 use futures_util::future::BoxFuture;
 
 use super::channel::Buffer;
@@ -54,9 +55,9 @@ pub(crate) trait Interceptor: Debug + Send + Sync {
 pub(crate) trait InterceptedRequest: Debug + Send + Sync {
     /// Waits until the service may execute the request. On an error, the request fails with that error.
     fn admit(&mut self) -> BoxFuture<'_, Result<(), Errno>>;
-    /// Marks the request as having changed nothing so far. The returned function must be called when the request begins
-    /// to change the volume.
-    fn watch_change(&self) -> Option<OnChange>;
+    /// Marks the request as having changed nothing so far. The result must learn when the request begins to change
+    /// the volume.
+    fn watch_change(&self) -> Option<Box<dyn ChangeWatch>>;
     /// Records a reference that the reply passes to the kernel, and returns the entry as the kernel is to see it.
     /// `listed` is its name in a READDIRPLUS.
     fn bind(&self, entry: &Entry, listed: Option<&[u8]>) -> Entry;
@@ -71,7 +72,11 @@ pub(crate) trait InterceptedRequest: Debug + Send + Sync {
     fn reply(self: Box<Self>, errno: i32, send: &dyn Fn(i32));
 }
 
-pub(crate) type OnChange = Box<dyn Fn() + Send + Sync>;
+/// Follows the effects of a request, so that the next daemon can repeat it if that is safe.
+pub(crate) trait ChangeWatch: CallRecord {
+    /// The request is about to change the volume on this node.
+    fn on_change(&self);
+}
 
 /// The part of a session that an interceptor uses to execute deferred requests.
 pub(crate) trait RequestExecutor: Send + Sync {

@@ -17,7 +17,7 @@ use super::abi::replies::{
 };
 use super::abi::requests::FileLock;
 use super::channel::FuseChannel;
-use super::intercept::{InterceptedRequest, OnChange};
+use super::intercept::{ChangeWatch, InterceptedRequest};
 
 const NSEC_MAX: u32 = 999_999_999;
 
@@ -67,7 +67,7 @@ impl FuseReply {
         }
     }
 
-    pub(super) fn watch_change(&self) -> Option<OnChange> {
+    pub(super) fn watch_change(&self) -> Option<Box<dyn ChangeWatch>> {
         self.tracked.as_ref()?.watch_change()
     }
 

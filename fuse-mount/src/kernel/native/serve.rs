@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use fs_core::attr::{Caller, Capabilities, SetXattr, Setgid};
+use fs_core::glock::calls::CallRecord;
 use fs_core::interrupt::{Interrupt, interruptible_by};
 use fs_core::types::fast::boxed;
 use futures_util::future::{BoxFuture, Either};
@@ -19,7 +20,7 @@ use super::abi::flags::write;
 use super::abi::opcode::Opcode;
 use super::channel::{Buffer, FuseChannel};
 use super::decode::{self, DecodeError, InvalidHeader, Negotiated};
-use super::intercept::{Interceptor, OnChange, Receipt, RequestExecutor};
+use super::intercept::{ChangeWatch, Interceptor, Receipt, RequestExecutor};
 use super::late_writes::LateWrites;
 use super::notify::{Pages, Retrievals};
 use super::read_token::ReadTokenGuard;
@@ -241,7 +242,7 @@ impl<S: Service> Shared<S> {
             ..Intent::default()
         };
         let data = running.hold(data);
-        let on_change = self.service.may_wait().then(|| reply.watch_change()).flatten();
+        let watch = self.service.may_wait().then(|| reply.watch_change()).flatten();
         let operation = boxed(move || async move {
             let Some(reply) = reply.admitted().await else { return };
             let written = match running.admit(data).await {
@@ -252,7 +253,7 @@ impl<S: Service> Shared<S> {
             reply.result(written, FuseReply::written);
             drop(late);
         });
-        self.drive(header, intent, on_change, operation);
+        self.drive(header, intent, watch, operation);
     }
 
     fn start_request(&self, header: RequestHeader, request: FuseRequest, reply: FuseReply) {
@@ -267,7 +268,7 @@ impl<S: Service> Shared<S> {
             FuseRequest::Getattr { handle } => Intent { is_for_size: handle.is_some(), ..Intent::default() },
             _ => Intent::default(),
         };
-        let on_change = self.service.may_wait().then(|| reply.watch_change()).flatten();
+        let watch = self.service.may_wait().then(|| reply.watch_change()).flatten();
         let operation = boxed(move || async move {
             let Some(reply) = reply.admitted().await else { return };
             match request {
@@ -280,7 +281,7 @@ impl<S: Service> Shared<S> {
                 request => call_service(&*service, &header, request, interruption, reply).await,
             }
         });
-        self.drive(&header, intent, on_change, operation);
+        self.drive(&header, intent, watch, operation);
     }
 
     /// Starts an operation. If the service may wait for long, a fatal signal to the process interrupts those waits.
@@ -288,12 +289,12 @@ impl<S: Service> Shared<S> {
         &self,
         header: &RequestHeader,
         intent: Intent,
-        on_change: Option<OnChange>,
+        watch: Option<Box<dyn ChangeWatch>>,
         operation: BoxFuture<'static, ()>,
     ) {
         let operation = if self.service.may_wait() {
             let fatal_signal = FatalSignal(Interruption::of(&self.requests, header.unique, header.pid));
-            Either::Left(interruptible_by(RequestInterrupt { fatal_signal, on_change }, operation))
+            Either::Left(interruptible_by(RequestInterrupt { fatal_signal, watch }, operation))
         } else {
             Either::Right(operation)
         };
@@ -304,7 +305,7 @@ impl<S: Service> Shared<S> {
 /// The `Interrupt` of a request. It also reports to the interceptor when the request begins to change the volume.
 struct RequestInterrupt {
     fatal_signal: FatalSignal,
-    on_change: Option<OnChange>,
+    watch: Option<Box<dyn ChangeWatch>>,
 }
 
 impl Interrupt for RequestInterrupt {
@@ -313,9 +314,13 @@ impl Interrupt for RequestInterrupt {
     }
 
     fn on_change(&self) {
-        if let Some(report) = &self.on_change {
-            report();
+        if let Some(watch) = &self.watch {
+            watch.on_change();
         }
+    }
+
+    fn call_record(&self) -> Option<&dyn CallRecord> {
+        Some(self.watch.as_deref()?)
     }
 }
 

@@ -25,6 +25,7 @@ use std::os::unix::fs::FileExt;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use control::LEDGER_VERSION as VERSION;
+use fs_core::glock::calls::MESSAGE_BYTES_MAX;
 use node::runtime::Durable;
 use parking_lot::Mutex;
 use rustix::fs::{MemfdFlags, Mode, OFlags, memfd_create};
@@ -102,10 +103,12 @@ pub(super) enum LedgerTable {
     Dentries,
     /// Dentries whose names do not fit into the previous table.
     WideDentries,
+    /// Shipped changes. A restart waits for their requests, so an older daemon never inherits one.
+    Calls,
 }
 
 impl LedgerTable {
-    const ALL: [Self; 8] = [
+    const ALL: [Self; 9] = [
         Self::Inodes,
         Self::Handles,
         Self::Requests,
@@ -114,6 +117,7 @@ impl LedgerTable {
         Self::Processes,
         Self::Dentries,
         Self::WideDentries,
+        Self::Calls,
     ];
 
     const fn words(self) -> usize {
@@ -123,6 +127,7 @@ impl LedgerTable {
             Self::Subjects => 32,
             Self::Dentries => 10,
             Self::WideDentries => 36,
+            Self::Calls => 8 + MESSAGE_BYTES_MAX / 8,
             Self::Requests => requests::SLOT_WORDS,
         }
     }

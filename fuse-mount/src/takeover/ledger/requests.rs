@@ -32,10 +32,12 @@ pub(in super::super) mod state {
     pub(in super::super::super) const FAILED: u64 = 4;
     /// The requester has received a signal.
     pub(in super::super::super) const INTERRUPTED: u64 = 8;
-    /// The request is running, and has changed nothing so far.
+    /// The request is running, and has changed nothing on this node so far.
     pub(in super::super::super) const UNAPPLIED: u64 = 16;
     /// The request's daemon has closed the connection in an orderly way, so the request has not crashed it.
     pub(in super::super::super) const ABANDONED: u64 = 32;
+    /// A peer may have applied the request's change, and the table of calls has its record.
+    pub(in super::super::super) const SHIPPED: u64 = 64;
 }
 
 /// The record of one request.
@@ -91,6 +93,12 @@ impl RequestSlot {
         self.len_bytes() <= size_of_val(self.memory()) || self.0.get(SPILLED) != 0
     }
 
+    /// The start of the request, as far as the slot has it.
+    pub(in super::super) fn stored_bytes(self) -> Vec<u8> {
+        let words = (REQUEST..SLOT_WORDS).map(|word| self.0.get(word));
+        words.flat_map(u64::to_ne_bytes).take(self.len_bytes()).collect()
+    }
+
     /// Marks a deferred request as running, and drops its reference to the spill file.
     pub(in super::super) fn start(self) {
         self.mark(state::DEFERRED | state::UNAPPLIED | state::ABANDONED, false);
@@ -139,10 +147,7 @@ impl Ledger {
     pub(in super::super) fn load(&self, slot: RequestSlot) -> io::Result<Vec<u8>> {
         match slot.0.get(SPILLED).checked_sub(1) {
             Some(at) => super::read(&self.spill, at, slot.len_bytes() as u64),
-            None => {
-                let words = (REQUEST..SLOT_WORDS).map(|word| slot.0.get(word));
-                Ok(words.flat_map(u64::to_ne_bytes).take(slot.len_bytes()).collect())
-            }
+            None => Ok(slot.stored_bytes()),
         }
     }
 

@@ -95,7 +95,8 @@ impl RequestSlot {
     /// Whether the next daemon may execute the request. A change that has been applied may be on the disk.
     pub(in super::super) fn is_repeatable(self) -> bool {
         let has_left_no_trace = self.has(state::UNAPPLIED) && !self.locks_pages();
-        self.has(state::DEFERRED) || self.is_complete() && (!is_change(self.opcode()) || has_left_no_trace)
+        let is_stored = self.is_complete() || self.has(state::SHIPPED) && self.opcode() == Opcode::WRITE;
+        self.has(state::DEFERRED) || is_stored && (!is_change(self.opcode()) || has_left_no_trace)
     }
 
     /// Whether the request has no effect until its own task changes the volume.
@@ -107,6 +108,11 @@ impl RequestSlot {
     pub(in super::super) fn error(self) -> Errno {
         let is_harmless = self.has(state::DEFERRED) || self.has(state::UNAPPLIED) && self.has(state::ABANDONED);
         if is_harmless && self.is_staged() && self.opcode() == Opcode::WRITE { Errno::INTR } else { Errno::IO }
+    }
+
+    /// The error number for a reply. Any other than EIO would claim that a shipped change has had no effect.
+    pub(in super::super) fn limit_error(self, errno: i32) -> i32 {
+        if errno != 0 && self.has(state::SHIPPED) { Errno::IO.0 } else { errno }
     }
 
     /// The arguments of a WRITE or READ, which have the same layout.

@@ -2,6 +2,7 @@
 //! continue from an inherited one.
 
 mod authors;
+mod calls;
 mod changes;
 mod footprint;
 mod inodes;
@@ -32,6 +33,7 @@ use crate::kernel::{AdvisoryLock, Errno, FuseNodeId};
 use crate::programs::processes::DeviceNumber;
 use crate::programs::{Authors, ThreadCache};
 use crate::takeover::{SurvivorLocks, TrackedService, TrackerHost};
+use calls::Calls;
 use inodes::{Adoption, Inodes, untagged};
 pub(super) use inodes::{has_unsynced, mark_unwritten};
 pub(crate) use inodes::{inventory::Inventory, listed_inodes};
@@ -68,6 +70,7 @@ pub(crate) struct Tracker {
     service: Arc<dyn TrackedService>,
     pub(crate) host: TrackerHost,
     inodes: Mutex<Inodes>,
+    calls: Mutex<Calls>,
     /// Read-locked while a request changes the ledger or replies.
     intake: RwLock<IntakeMode>,
     /// The number of running requests that a pause waits for.
@@ -151,6 +154,7 @@ impl Tracker {
     fn load(ledger: Arc<Ledger>, service: Arc<dyn TrackedService>, host: TrackerHost, is_synced: bool) -> Self {
         Self {
             inodes: Mutex::new(Inodes::load(Arc::clone(&ledger), is_synced)),
+            calls: Mutex::new(Calls::load(&ledger)),
             directories: AtomicU64::new(DIRECTORY | Self::first_handle(&ledger)),
             authors: Authors::default(),
             refused: RefusedPrograms::load(Arc::clone(&ledger), Arc::clone(&host.processes)),
@@ -297,8 +301,11 @@ impl Tracker {
 
     /// Frees the slot of a request that is complete.
     fn finish(&self, slot: RequestSlot) {
-        let is_awaited = Self::is_awaited(slot);
+        let (is_awaited, call) = (Self::is_awaited(slot), slot.has(state::SHIPPED).then(|| slot.unique()));
         self.ledger.finish(slot);
+        if let Some(unique) = call {
+            self.calls.lock().remove(&self.ledger, unique);
+        }
         if is_awaited {
             self.running.fetch_sub(1, Ordering::SeqCst);
         }

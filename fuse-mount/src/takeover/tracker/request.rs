@@ -9,11 +9,12 @@ use fs_core::attr::{FileKind, SetAttr};
 use fs_core::types::fast::boxed;
 use futures_util::future::BoxFuture;
 
+use super::calls::RequestWatch;
 use super::footprint::RequestFootprint;
 use super::inodes::{Adoption, Inodes, Opening, untagged};
 use super::{IntakeMode, Tracker};
 use crate::caller::is_in_sync;
-use crate::kernel::native::intercept::{InterceptedRequest, OnChange};
+use crate::kernel::native::intercept::{ChangeWatch, InterceptedRequest};
 use crate::kernel::native::{FuseRequest, Opcode, RequestHeader, Setattr};
 use crate::kernel::{AdvisoryLock, Entry, Errno, FuseNodeId, LockKind};
 use crate::programs::Author;
@@ -344,10 +345,10 @@ impl InterceptedRequest for TrackedRequest {
     }
 
     /// The next daemon can repeat a request that has changed nothing.
-    fn watch_change(&self) -> Option<OnChange> {
+    fn watch_change(&self) -> Option<Box<dyn ChangeWatch>> {
         let slot = Some(self.slot).filter(|slot| slot.is_staged())?;
         slot.mark(state::UNAPPLIED, true);
-        Some(Box::new(move || slot.mark(state::UNAPPLIED, false)))
+        Some(Box::new(RequestWatch { tracker: Arc::clone(&self.tracker), slot }))
     }
 
     fn bind(&self, entry: &Entry, listed: Option<&[u8]>) -> Entry {
@@ -407,7 +408,8 @@ impl InterceptedRequest for TrackedRequest {
         })
     }
 
-    fn reply(self: Box<Self>, mut errno: i32, send: &dyn Fn(i32)) {
+    fn reply(self: Box<Self>, errno: i32, send: &dyn Fn(i32)) {
+        let mut errno = self.slot.limit_error(errno);
         let tracker = &*self.tracker;
         let intake = tracker.intake.read_recursive();
         // A superseded daemon leaves a failed request to the next process if it can. The guardian fails a write through
