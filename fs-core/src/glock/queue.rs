@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use tokio::sync::oneshot;
 
+use super::served::ServedRun;
 use super::service::{Mode, Name};
 use crate::grant_seq::GrantSeq;
 
@@ -35,6 +36,7 @@ pub(super) struct GlockState {
     pub(super) works_begun: u32,
     /// Those of them that have needed the current grant exclusively.
     pub(super) changes: u32,
+    pub(super) served_run: ServedRun,
     /// When the last work of a turn has ended.
     pub(super) worked_at: Duration,
     pub(super) waiting: VecDeque<(Mode, oneshot::Sender<()>)>,
@@ -62,6 +64,7 @@ impl GlockState {
             working: 0,
             works_begun: 0,
             changes: 0,
+            served_run: ServedRun::default(),
             worked_at: Duration::ZERO,
             waiting: VecDeque::new(),
             users: 0,

@@ -14,6 +14,9 @@ use super::{GlockGuard, Glocks};
 use crate::error::FsError;
 use crate::format::receipt::{CallId, Outcome};
 
+/// After this many changes of an inode in a row, a peer has to take the glock.
+const RUN_MAX: u8 = 64;
+
 /// A peer's change that this node is executing.
 pub(crate) struct ServedChange {
     pub(crate) call: Arc<dyn IncomingCall>,
@@ -78,6 +81,24 @@ impl ServedChange {
     }
 }
 
+/// The latest changes of an inode, as far as they all come from one peer. Each glock has one, so the fields are small.
+#[derive(Debug, Default)]
+pub(super) struct ServedRun {
+    /// The low bytes of the peer's slot, and of the number of this node's own changes.
+    key: [u8; 2],
+    length: u8,
+}
+
+impl ServedRun {
+    /// Counts a change. Returns false if the peer seems to be the only writer, which is faster with the glock.
+    fn extend(&mut self, peer_slot: u32, own_changes: u32) -> bool {
+        let key = [peer_slot, own_changes].map(|number| number.to_le_bytes()[0]);
+        let length = if key == self.key { self.length + 1 } else { 1 };
+        *self = Self { key, length: length % RUN_MAX };
+        length < RUN_MAX
+    }
+}
+
 impl Glocks {
     /// Locks an inode exclusively for a peer's change. The local kernel does not see that change, so its caches are
     /// invalidated as for a demotion. Without `queues`, returns `None` instead of waiting for local operations.
@@ -96,6 +117,11 @@ impl Glocks {
             guard.yield_to_peers();
             self.hold_policy.record_served_change(name);
             if invalidation.is_complete() {
+                let peer = current().map_or(0, |change| change.id.requester().slot);
+                let own_changes = guard.glock.state.lock().changes;
+                if !guard.glock.state.lock().served_run.extend(peer, own_changes) {
+                    return Err(FsError::Unanswered);
+                }
                 guard.invalidation = Some(Box::new(Mutex::new(invalidation)));
                 return Ok(Some(guard));
             }

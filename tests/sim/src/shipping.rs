@@ -225,6 +225,25 @@ pub fn change_after_its_requester() -> Option<String> {
     })
 }
 
+/// The requester ships for as long as the server changes the file too, and then takes the glock.
+#[must_use]
+pub fn the_only_writer() -> Option<String> {
+    play(Fencing::Reservation, async |pair| {
+        pair.take_turns().await;
+        for is_alone in [false, true] {
+            for count in 0..100 {
+                pair.append(b"a", ROOT).await.unwrap();
+                if !is_alone && count % 10 == 0 {
+                    pair.server.fs.write(pair.server.file, 0, b"b".to_vec(), APPEND, ROOT).await.unwrap();
+                }
+                pair.sim.sleep(20 * MS).await;
+            }
+            require(pair.requester.fs.holds_glock(pair.requester.file) == is_alone, "the wrong node has the glock")?;
+        }
+        require(pair.shipped() >= 100, "the requester has not shipped beside the server's changes")
+    })
+}
+
 /// The requesting process is killed while the server does not respond and cannot be fenced.
 #[must_use]
 pub fn kill_a_waiting_process() -> Option<String> {

@@ -5,11 +5,12 @@ use test_kit::witnesses::{Detector, seed_of};
 
 type Script = fn() -> Option<String>;
 
-const SCRIPTS: [(&str, Script); 7] = [
+const SCRIPTS: [(&str, Script); 8] = [
     ("crash after a lookup", shipping::crash_after_a_lookup),
     ("unlink after a lookup", shipping::unlink_after_a_lookup),
     ("write into a cached hole", shipping::write_into_a_cached_hole),
     ("open for each append", shipping::open_for_each_append),
+    ("the only writer", shipping::the_only_writer),
     ("change after its requester", shipping::change_after_its_requester),
     ("kill a waiting process", shipping::kill_a_waiting_process),
     ("rules of local calls", shipping::rules_of_local_calls),
