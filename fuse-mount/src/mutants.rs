@@ -57,6 +57,8 @@ mutant::declare! {
         IgnoreOldName,
         /// As `IgnoreOldName`, after a failed revalidation of the new name.
         ForgetOldName,
+        /// As `IgnoreOldName`, unless the node has just lost the file's glock.
+        TrustIdleName,
         /// The old attributes stay cached until the kernel has applied the reply to a local change.
         KeepAttributesInUpdate,
         /// The guardian confirms that it has invalidated the attributes without doing so.

@@ -74,6 +74,8 @@ fn scripted_races_detect_their_mutant_on_each_affected_kernel() {
         (Script::Append, "KeepStaleTail", None),
         (Script::Replace, "ForgetOldName", None),
         (Script::RenameAcrossDaemons, "IgnoreOldName", None),
+        (Script::RenameIdleFile, "TrustIdleName", None),
+        (Script::RenameInheritedName, "TrustIdleName", None),
         (Script::Rollback, "KeepOwnMark", None),
         (Script::Gap, "KeepStaleTail", None),
         (Script::GapBesideResize, "TrustExposedPages", None),
@@ -83,7 +85,8 @@ fn scripted_races_detect_their_mutant_on_each_affected_kernel() {
     ] {
         for generation in GENERATIONS {
             if needed_on.is_none_or(|it| it == generation) {
-                assert_eq!(check_script(script, generation, mutant), Err("the rule is broken".into()), "{mutant}");
+                let result = check_script(script, generation, mutant);
+                assert_eq!(result, Err("the rule is broken".into()), "{mutant} in {script:?} on {generation:?}");
             }
         }
     }

@@ -1,6 +1,7 @@
 //! Chooses the timeouts that replies give to dentries, and keeps a record of each such dentry for the directory
 //! barrier.
 
+use std::collections::HashMap;
 use std::time::Duration;
 
 use fs_core::attr::{Attr, FileKind};
@@ -127,6 +128,9 @@ impl CacheTable {
         self.dentries.swept = now;
         self.dentries.records = 0;
         self.dentries.retention.inherited.retain(|_, records| records.values().any(|record| record.is_live(now)));
+        if now >= self.dentries.retention.inherited_until {
+            self.dentries.retention.inherited_parents = HashMap::default();
+        }
         let mut with_records = std::mem::take(&mut self.dentries.with_records);
         with_records.retain(|node| {
             let Some(mut records) = self.directory_mut(*node).map(|it| std::mem::take(&mut it.records)) else {

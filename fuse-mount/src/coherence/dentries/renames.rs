@@ -97,8 +97,12 @@ impl CacheTable {
 
     /// Whether a directory that a peer may have changed has another dentry of `node` with a timeout.
     fn has_other_dentry(&self, name: (FuseNodeId, &[u8]), node: FuseNodeId, now: CacheTime) -> bool {
-        let inode = self.inodes.get(&node).filter(|inode| inode.glock.is_contended(now));
-        let Some(parent) = inode.and_then(|inode| inode.dentries.parent) else { return false };
+        let own = || self.inodes.get(&node)?.dentries.parent;
+        let parent = own().or_else(|| self.dentries.retention.inherited_parents.get(&node).copied());
+        // A dentry outlasts the glock of its file, so the peer's rename need not have demoted that.
+        let Some(parent) = parent.filter(|_| !mutant!(TrustIdleName) || self.is_contended(node, now)) else {
+            return false;
+        };
         self.directory(parent).filter(|directory| directory.check == CheckState::Unchecked).is_some_and(|directory| {
             let mut records = directory.records.iter();
             records

@@ -34,6 +34,8 @@ impl CacheTable {
             }
             let target = dentry.target().map(|(node, _)| node);
             let expiry = now + TRACKED + TIMEOUT_MAX;
+            self.dentries.retention.inherited_parents.extend(target.map(|target| (target, dentry.parent())));
+            self.dentries.retention.inherited_until = expiry;
             let stored = Some(Arc::new(dentry));
             records.insert(
                 name,

@@ -54,6 +54,9 @@ pub(super) struct Retention {
     pub(super) store: Option<Arc<DentryStore>>,
     /// The dentries from earlier daemons, for each directory that no request has referred to since.
     pub(super) inherited: HashMap<FuseNodeId, DentryRecords>,
+    /// The directory of each file that has such a dentry, and when the last of them expires.
+    pub(super) inherited_parents: HashMap<FuseNodeId, FuseNodeId>,
+    pub(super) inherited_until: CacheTime,
 }
 
 /// The dentry state of an inode: its children if it is a directory, and its parent.

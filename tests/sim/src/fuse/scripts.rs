@@ -95,6 +95,10 @@ pub enum Script {
     Replace,
     /// One node wins a rename although the other's daemon is replaced between its lookups.
     RenameAcrossDaemons,
+    /// One node wins a rename although the other has long lost the file's glock, and has only its name cached.
+    RenameIdleFile,
+    /// The same, with a name that the previous daemon has given to the kernel.
+    RenameInheritedName,
     /// No daemon continues after a rollback of the disk that falls just before the write of a heartbeat.
     Rollback,
 }
@@ -137,6 +141,8 @@ impl Script {
         Self::Rollback,
         Self::OpenName,
         Self::LateRenewal,
+        Self::RenameIdleFile,
+        Self::RenameInheritedName,
     ];
 }
 
@@ -382,6 +388,27 @@ async fn play(script: Script, sim: &Arc<Simulation>, setup: &Setup) -> Result<bo
             let loser = local.delayed(300 * MS, 0);
             let results = tokio::join!(loser.rename(old, new), win);
             drop(replaced);
+            Ok(results == (Err(Errno::NOENT), Ok(())))
+        }
+        Script::RenameIdleFile | Script::RenameInheritedName => {
+            let (old, new): (&[&[u8]], &[&[u8]]) = (&[b"d0", b"c"], &[b"d0", b"a"]);
+            local.walk(old).await?;
+            if script == Script::RenameIdleFile {
+                peer.change(&peer.walk(old).await?, OLD_MTIME).await?;
+            } else {
+                local.kernel.daemon().kill();
+            }
+            sim.sleep(10 * SECOND).await;
+            // So many requests separate the rename from the replacement of the daemon.
+            for _ in 0..600 {
+                local.open(&[b"f0"], O_RDONLY).await?;
+            }
+            // A new daemon gives no timeout to its first attributes of the directory.
+            for _ in 0..2 {
+                local.stat(&local.walk(&[b"d0"]).await?).await?;
+            }
+            let loser = local.delayed(100 * MS, 0);
+            let results = tokio::join!(loser.rename(old, new), after(sim, 10, peer.rename(old, new)));
             Ok(results == (Err(Errno::NOENT), Ok(())))
         }
         Script::Rollback => {
