@@ -86,8 +86,8 @@ pub trait IncomingCall: Send + Sync {
 /// A shipped change, in a form that another process can use.
 pub type CallWords = [u64; 4];
 
-/// A host's record of the change that one operation has shipped. The record outlives the mount. The host can then repeat
-/// the operation on its next mount, where it takes effect only if it has not yet.
+/// A host's record of the change that one operation has shipped. The record outlives the mount. The host can then
+/// repeat the operation on its next mount, where it takes effect only if it has not yet.
 pub trait CallRecord: Send + Sync {
     /// Records a change before it is sent, with its `data` if it is a write. Returns false if it must not be sent.
     fn store(&self, call: CallWords, data: &[u8]) -> bool;

@@ -21,6 +21,8 @@ const RUN_MAX: u8 = 64;
 pub(crate) struct ServedChange {
     pub(crate) call: Arc<dyn IncomingCall>,
     pub(crate) id: CallId,
+    /// The glock of the written file, or of the directory that gains or loses the entry.
+    pub(crate) target: Name,
     /// The user of the requesting process.
     pub(crate) uid: u32,
     /// For a rename, the inode that the requester's kernel has cached as the source.
@@ -117,9 +119,10 @@ impl Glocks {
             guard.yield_to_peers();
             self.hold_policy.record_served_change(name);
             if invalidation.is_complete() {
-                let peer = current().map_or(0, |change| change.id.requester().slot);
+                // Other inodes do not count: a peer may be the only one to rename a file in a busy directory.
+                let peer = current().filter(|change| change.target == name).map(|change| change.id.requester().slot);
                 let own_changes = guard.glock.state.lock().changes;
-                if !guard.glock.state.lock().served_run.extend(peer, own_changes) {
+                if peer.is_some_and(|peer| !guard.glock.state.lock().served_run.extend(peer, own_changes)) {
                     return Err(FsError::Unanswered);
                 }
                 guard.invalidation = Some(Box::new(Mutex::new(invalidation)));

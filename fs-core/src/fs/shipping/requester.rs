@@ -22,7 +22,7 @@ const SLOTS_PER_NODE: usize = 8;
 /// A shipped change that has taken effect.
 pub(super) struct Shipped<'a> {
     pub(super) outcome: Outcome,
-    /// The server, and the slot that keeps the receipt from being replaced. `None` if an earlier mount was the requester.
+    /// The server, and the slot that protects the receipt. `None` if an earlier mount was the requester.
     pub(super) call: Option<(Server, SlotGuard<'a>)>,
 }
 

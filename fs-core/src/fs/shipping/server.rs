@@ -199,6 +199,7 @@ impl Fs {
         let served = Arc::new(ServedChange {
             call: Arc::clone(call),
             id,
+            target: Name::inode(ino),
             uid: caller.uid,
             cached_source: if let Change::Rename { cached_source, .. } = change { cached_source } else { None },
             outcome: OnceLock::new(),
@@ -256,7 +257,8 @@ impl Fs {
         Ok(reply)
     }
 
-    /// The change has had its reply, or its session has ended. Unless it holds its slot now, it can no longer take effect.
+    /// The change has had its reply, or its session has ended. Unless it holds its slot now, it can no longer take
+    /// effect.
     async fn show_receipt(&self, call: &dyn IncomingCall, jid: u32, id: CallId) -> Result<Reply, FsError> {
         let is_final = jid == self.volume.journal.jid() && call.is_current() && call.is_sender_or_gone(id.requester());
         let slot = is_final.then(|| self.shipping.served.claim(id.slot));

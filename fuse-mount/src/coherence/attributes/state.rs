@@ -12,8 +12,8 @@ use crate::kernel::FuseNodeId;
 pub(crate) struct AttributeState {
     /// The inodes whose invalidation has failed. It must be repeated as soon as the kernel knows them.
     pub(super) missed: BTreeSet<FuseNodeId>,
-    /// For each thread, the inode whose attributes its last reply replaces, and the number (`access_changes`) of the mode
-    /// and owner in that reply.
+    /// For each thread, the inode whose attributes its last reply replaces, and the number (`access_changes`) of the
+    /// mode and owner in that reply.
     pub(super) unapplied: HashMap<u32, (FuseNodeId, u64)>,
     /// The latest expiry of any short attribute timeout.
     pub(super) last_expiry: CacheTime,
