@@ -150,14 +150,14 @@ fn warm_stat_makes_no_request() {
 /// `cp -a` sets the times, and then the mode by an ACL, whose reply does not tell the kernel.
 #[test]
 fn a_copy_with_its_mode_from_an_acl_is_cached_at_once() {
-    let _watchdog = Watchdog::minutes("requests for a fresh copy", 5);
-    let Some(nodes) = web_site("rw") else { return };
     const COPY: &str = "import os, struct, sys
 file = os.open(sys.argv[1], os.O_WRONLY | os.O_CREAT, 0o600)
 os.utime(file, (1, 1))
 entries = b''.join(struct.pack('<HHi', tag, bits, -1) for tag, bits in [(1, 6), (4, 4), (32, 4)])
 os.setxattr(file, 'system.posix_acl_access', struct.pack('<I', 2) + entries)
 open(sys.argv[1] + '.next', 'w')";
+    let _watchdog = Watchdog::minutes("requests for a fresh copy", 5);
+    let Some(nodes) = web_site("rw") else { return };
     let copy = nodes.dir(0).join("copy");
     run("python3", ["-c".as_ref(), COPY.as_ref(), copy.as_os_str()]).ok();
     let stat = || (0..CALLS).for_each(|_| assert_eq!(fs::metadata(&copy).unwrap().mode() & 0o777, 0o644));

@@ -79,6 +79,14 @@ impl Deliveries {
         until("the nodes have delivered", WAIT_MAX, || nodes.iter().zip(&goals).all(is_reached));
     }
 
+    /// Whether the nodes ship their next messages. In turns, a message moves up to three glocks.
+    fn are_shipped(&self) -> bool {
+        let transfers = || self.dirs.iter().map(|dir| activity(dir).demote_requests).sum::<u64>();
+        let before = transfers();
+        self.await_window(&ALL);
+        transfers() - before < WINDOW
+    }
+
     /// A node that ships its changes, so that it writes least.
     fn requester(&self) -> usize {
         let written = || self.dirs.each_ref().map(|dir| activity(dir).disk["write"].bytes);
@@ -88,7 +96,7 @@ impl Deliveries {
         ALL.into_iter().min_by_key(|node| after[*node] - before[*node]).unwrap()
     }
 
-    /// Runs `incident` once the nodes ship. Only the programs of the node `failing` may get an error.
+    /// Runs `incident` while the nodes deliver. Only the programs of the node `failing` may get an error.
     fn run(&self, failing: Option<usize>, incident: impl FnOnce()) {
         let is_over = &AtomicBool::new(false);
         std::thread::scope(|scope| {
@@ -108,13 +116,6 @@ impl Deliveries {
                     }
                 });
             }
-            // In turns, a message moves up to three glocks.
-            let transfers = || self.dirs.iter().map(|dir| activity(dir).demote_requests).sum::<u64>();
-            until("the glocks have stopped moving", WAIT_MAX, || {
-                let before = transfers();
-                self.await_window(&ALL);
-                transfers() - before < WINDOW
-            });
             incident();
         });
     }
@@ -140,6 +141,7 @@ fn each_call_of_a_survivor_takes_effect_once() {
         let (deliveries, victim) = (Deliveries::new(&nodes, round), round as usize % NODES);
         let survivors = [1, 2].map(|distance| (victim + distance) % NODES);
         deliveries.run(Some(victim), || {
+            until("the glocks have stopped moving", WAIT_MAX, || deliveries.are_shipped());
             nodes.mounts.remove(victim).kill();
             deliveries.await_window(&survivors);
         });
@@ -160,6 +162,9 @@ fn each_call_of_a_node_that_is_cut_off_takes_effect_once() {
     for round in 0..need::amounts(2, 8, 24) {
         let deliveries = Deliveries::new(&nodes, round);
         deliveries.run(None, || {
+            // On a busy host these disks are so slow that the nodes may keep taking turns. The result must be the same.
+            let are_shipped = (0..5).any(|_| deliveries.are_shipped());
+            println!("round {round}: the nodes {}", if are_shipped { "ship" } else { "take turns" });
             let victim = deliveries.requester();
             let old = daemon_at(&nodes.dir(victim));
             let replies = [1, 2].map(|distance| Cut::OneWay((victim + distance) % NODES, victim));
