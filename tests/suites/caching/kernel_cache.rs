@@ -147,22 +147,26 @@ fn warm_stat_makes_no_request() {
     check_warm(Call::Stat);
 }
 
-/// `cp -a` sets the times, and then the mode by an ACL, whose reply does not tell the kernel.
+/// `cp -a` sets the times, and then the mode by an ACL, whose reply does not tell the kernel. Its thread then goes on to
+/// another file, or ends.
 #[test]
 fn a_copy_with_its_mode_from_an_acl_is_cached_at_once() {
-    const COPY: &str = "import os, struct, sys
-file = os.open(sys.argv[1], os.O_WRONLY | os.O_CREAT, 0o600)
-os.utime(file, (1, 1))
-entries = b''.join(struct.pack('<HHi', tag, bits, -1) for tag, bits in [(1, 6), (4, 4), (32, 4)])
-os.setxattr(file, 'system.posix_acl_access', struct.pack('<I', 2) + entries)
-open(sys.argv[1] + '.next', 'w')";
     let _watchdog = Watchdog::minutes("requests for a fresh copy", 5);
     let Some(nodes) = web_site("rw") else { return };
-    let copy = nodes.dir(0).join("copy");
-    run("python3", ["-c".as_ref(), COPY.as_ref(), copy.as_os_str()]).ok();
-    let stat = || (0..CALLS).for_each(|_| assert_eq!(fs::metadata(&copy).unwrap().mode() & 0o777, 0o644));
-    let requests = Counter::of(&nodes.dir(0)).during(stat);
-    assert!(requests.total() < CALLS, "{requests}");
+    const COPY: &str = "import os, struct, sys
+path, kind = sys.argv[1:]
+os.mkdir(path, 0o700) if kind == 'directory' else os.mknod(path, 0o600)
+os.utime(path, (1, 1))
+entries = b''.join(struct.pack('<HHi', tag, bits, -1) for tag, bits in [(1, 6), (4, 4), (32, 4)])
+os.setxattr(path, 'system.posix_acl_access', struct.pack('<I', 2) + entries)
+if kind == 'not-last': open(path + '.next', 'w')";
+    for kind in ["not-last", "file", "directory"] {
+        let copy = nodes.dir(0).join(kind);
+        run("python3", ["-c".as_ref(), COPY.as_ref(), copy.as_os_str(), kind.as_ref()]).ok();
+        let stat = || (0..CALLS).for_each(|_| assert_eq!(fs::metadata(&copy).unwrap().mode() & 0o777, 0o644));
+        let requests = Counter::of(&nodes.dir(0)).during(stat);
+        assert!(requests.total() < CALLS, "{kind}: {requests}");
+    }
     nodes.end();
 }
 

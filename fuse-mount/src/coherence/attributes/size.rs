@@ -17,7 +17,8 @@ use std::time::Duration;
 
 use crate::coherence::timeouts::CacheTime;
 
-/// A probe confirms an update this long after its reply, if no earlier event proves that it is applied.
+/// A probe confirms a write this long after its reply, if no earlier event proves that it is applied. A failed probe is
+/// repeated as late.
 const CONFIRM_AFTER: Duration = Duration::from_secs(10);
 /// Beyond this many former sizes, only the smallest are kept.
 const FORMER_MAX: usize = 8;
@@ -44,7 +45,8 @@ struct Update {
     version: u64,
     /// The kernel may have treated this write as one within `i_size`, which does not change the size.
     is_optional: bool,
-    replied: Option<CacheTime>,
+    /// When a probe is due to confirm it. `None` until the daemon replies.
+    due: Option<CacheTime>,
 }
 
 /// The kernel's `i_size`, not counting the pending update.
@@ -142,7 +144,7 @@ impl SizeState {
 
     /// The ID of the pending update, and whether the daemon has replied to it.
     pub(crate) fn pending(&self) -> Option<(u64, bool)> {
-        self.update.map(|update| (update.id, update.replied.is_some()))
+        self.update.map(|update| (update.id, update.due.is_some()))
     }
 
     /// `i_size` before the pending update, if it is certain.
@@ -169,14 +171,13 @@ impl SizeState {
     /// Records that `thread` has sent a request from a new system call, which proves that its earlier update is
     /// applied.
     pub(crate) fn note_new_call(&mut self, thread: u32) {
-        self.apply_if(|update| update.replied.is_some() && thread != 0 && update.thread == thread);
+        self.apply_if(|update| update.due.is_some() && thread != 0 && update.thread == thread);
     }
 
     /// Returns the pending update if a probe is due to confirm it, and restarts its timer.
     pub(super) fn take_overdue(&mut self, now: CacheTime) -> Option<u64> {
-        let update =
-            self.update.as_mut().filter(|update| update.replied.is_some_and(|at| now >= at + CONFIRM_AFTER))?;
-        update.replied = Some(now);
+        let update = self.update.as_mut().filter(|update| update.due.is_some_and(|due| now >= due))?;
+        update.due = Some(now + CONFIRM_AFTER);
         Some(update.id)
     }
 
@@ -231,7 +232,7 @@ impl SizeState {
         self.drop_former(self.version, self.size);
         let is_optional = matches!(effect, SizeEffect::AtLeast(end) if end <= self.shrunk_from);
         let version = self.version;
-        self.update = Some(Update { id: self.updates, thread, effect, version, is_optional, replied: None });
+        self.update = Some(Update { id: self.updates, thread, effect, version, is_optional, due: None });
         self.updates
     }
 
@@ -245,7 +246,9 @@ impl SizeState {
             }
             return;
         };
-        update.replied = Some(now);
+        // A writer soon sends another request. The thread of a SETATTR may not, and until that update is confirmed, a
+        // later change of the mode costs a probe for each stat(2) and each path walk.
+        update.due = Some(if matches!(update.effect, SizeEffect::AtLeast(_)) { now + CONFIRM_AFTER } else { now });
         match (effect, update.effect) {
             (Some(effect @ SizeEffect::Exactly(_)), _) => (update.effect, update.version) = (effect, self.version),
             (Some(_), _) => {}

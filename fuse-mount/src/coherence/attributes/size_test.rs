@@ -198,9 +198,17 @@ fn the_update_of_an_idle_thread_is_confirmed_and_never_assumed() {
     let id = state.begin(7, 1, SizeEffect::Unknown);
     assert_eq!(state.take_overdue(now + CONFIRM_AFTER), None, "the request has no reply");
     state.reply(id, Some(SizeEffect::Exactly(0)), now);
-    assert_eq!([now, CONFIRM_AFTER, CONFIRM_AFTER].map(|now| state.take_overdue(now)), [None, Some(id), None]);
+    assert_eq!([now, now, CONFIRM_AFTER].map(|now| state.take_overdue(now)), [Some(id), None, Some(id)]);
     state.note_new_call(8);
     assert!(!state.is_settled());
     state.note_inode_unlocked(id);
     assert!(state.is_settled());
+}
+
+#[test]
+fn no_probe_is_due_for_a_recent_write() {
+    let (mut state, now) = (SizeState::new(5), CacheTime::ZERO);
+    let id = state.begin(7, 1, SizeEffect::AtLeast(9));
+    state.reply(id, Some(SizeEffect::AtLeast(9)), now);
+    assert_eq!([now, CONFIRM_AFTER, CONFIRM_AFTER].map(|now| state.take_overdue(now)), [None, Some(id), None]);
 }
