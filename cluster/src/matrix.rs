@@ -14,15 +14,26 @@ const STEPS_MAX: u32 = 20_000;
 /// `receives_from(a)` gives the nodes whose datagrams reach `a`; a link counts only if it works in both directions.
 #[must_use]
 pub fn survivors(alive: SlotSet, receives_from: impl Fn(SlotNo) -> SlotSet) -> SlotSet {
-    survivors_preferring(alive, alive, receives_from)
+    best_group(alive, alive, receives_from)
 }
 
-/// As [`survivors`], but among groups of equal size the one with more `preferred` members wins.
-pub(crate) fn survivors_preferring(
-    alive: SlotSet,
+/// As [`survivors`], but among groups of equal size the one with more `preferred` members wins, and then the one with
+/// the node that comes first in `alive`.
+pub(crate) fn survivors_in_order(
+    alive: &[SlotNo],
     preferred: SlotSet,
     receives_from: impl Fn(SlotNo) -> SlotSet,
 ) -> SlotSet {
+    // The search runs on the nodes' positions in `alive` instead of their slots.
+    let numbered = || (0..=u8::MAX).map(SlotNo).zip(alive.iter().copied());
+    let positions = |slots: SlotSet| numbered().filter(|(_, slot)| slots.contains(*slot)).map(|it| it.0).collect();
+    let senders = |position: SlotNo| alive.get(position.index()).map(|slot| positions(receives_from(*slot)));
+    let all = numbered().map(|(position, _)| position).collect();
+    let best = best_group(all, positions(preferred), |position| senders(position).unwrap_or_default());
+    numbered().filter(|(position, _)| best.contains(*position)).map(|(_, slot)| slot).collect()
+}
+
+fn best_group(alive: SlotSet, preferred: SlotSet, receives_from: impl Fn(SlotNo) -> SlotSet) -> SlotSet {
     let slots: Vec<SlotNo> = alive.iter().collect();
     let senders: Vec<SlotSet> = slots.iter().map(|slot| receives_from(*slot).and(alive)).collect();
     let mut links = vec![SlotSet::default(); 128];

@@ -134,6 +134,8 @@ mutant::declare! {
         EndlessResume,
         /// The register keeps announcing a watchdog that the policy has removed.
         RemovedWatchdogAnnounced,
+        /// A node reports that its writes have stopped while one is in flight.
+        StopReportedWithWrites,
     }
 
     /// Faults of steady reads.

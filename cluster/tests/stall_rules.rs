@@ -140,3 +140,31 @@ fn evicted_twin_with_advancing_heartbeats_does_not_count_as_a_previous_boot() {
     }
     assert_eq!(recoverer_of(&script, twin), None);
 }
+
+#[test]
+fn a_node_without_the_disk_keeps_its_power_if_its_writes_have_stopped() {
+    for is_leaving in [false, true] {
+        let mut script = stalls::cluster(2, |number| config(number, Fences::AGENT));
+        let victim = member(&script, 1);
+        stall_disk(&mut script, 1);
+        script.run(5000);
+        if is_leaving {
+            script.handle(1, Input::Leave { clean: false });
+        }
+        script.nodes[1].engine.note_writes_stopped();
+        assert!(!stalls::is_powered_off(&mut script, victim), "leaving: {is_leaving}");
+        assert!(script.nodes[1].engine.service_deadline().after(DeadAfter::MIN.stop_time()) <= script.now);
+    }
+}
+
+/// The slots of two machines differ between volumes, depending on which has mounted first.
+#[test]
+fn the_same_machine_wins_a_tie_whichever_has_mounted_first() {
+    for numbers in [[0, 1], [1, 0]] {
+        let mut script = stalls::cluster(2, |index| config(numbers[usize::from(index)], Fences::default()));
+        let (winner, loser) = (usize::from(numbers[0]), usize::from(numbers[1]));
+        let victim = member(&script, loser);
+        script.nodes[0].is_isolated = true;
+        script.run_until("the other machine is evicted", |script| is_victim(script, winner, victim));
+    }
+}

@@ -23,6 +23,13 @@ impl Interlock {
         self.0.borrow().supervisors == 0
     }
 
+    /// Whether no service is left.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_idle(&self) -> bool {
+        self.0.borrow().supervisors == 0
+    }
+
     /// Returns when no service is left.
     pub async fn idle(&self) {
         self.0.subscribe().wait_for(|state| state.supervisors == 0).await.ok();

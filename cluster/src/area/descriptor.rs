@@ -73,6 +73,10 @@ impl Fences {
     /// The node's fence agent relies on its watchdog, and it runs in a virtual machine. Only reports use this.
     #[doc(hidden)]
     pub const UNSAFE_AGENT: Self = Self(16);
+    /// The node runs in a virtual machine that a watchdog resets if it hangs, and that mounts the volume at boot. Only
+    /// reports use this.
+    #[doc(hidden)]
+    pub const REBOOT: Self = Self(32);
 
     /// Whether all flags of `other` are set.
     #[must_use]

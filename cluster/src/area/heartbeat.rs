@@ -32,18 +32,20 @@ pub enum State {
     DrainedInDoubt = 6,
 }
 
-/// Reasons why a node should lose a tie in a network partition. Releases up to 0.2.0 write zeroes and ignore them.
+/// The inputs of a node for breaking a tie in a network partition. Releases up to 0.2.0 write zeroes and ignore them.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct TieBreakFlags {
     pub(crate) lacks_link: bool,
     pub(crate) is_unmounting: bool,
+    /// The node can order members by their machines instead of their slots. Releases up to 0.3.0 cannot.
+    pub(crate) orders_by_machine: bool,
 }
 
 impl TieBreakFlags {
     pub(crate) fn of_sector(sector: &[u8]) -> Self {
         let is_set =
             |index: usize| sector.get(SEAL_BYTES + std::mem::offset_of!(RawHeartbeat, condition) + index) == Some(&1);
-        Self { lacks_link: is_set(0), is_unmounting: is_set(1) }
+        Self { lacks_link: is_set(0), is_unmounting: is_set(1), orders_by_machine: is_set(2) }
     }
 }
 
@@ -81,8 +83,7 @@ struct RawHeartbeat {
     lease_ms: U32,
     latency_us: U32,
     state: u8,
-    condition: [u8; 2],
-    pad: u8,
+    condition: [u8; 3],
     descriptor: RawNodeDescriptor,
     tolerance: RawTolerance,
 }
@@ -121,8 +122,7 @@ impl Heartbeat {
             lease_ms: self.lease.as_ms().into(),
             latency_us: U32::new(u32::try_from(self.latency.0).unwrap_or(u32::MAX)),
             state: self.state as u8,
-            condition: [condition.lacks_link, condition.is_unmounting].map(u8::from),
-            pad: 0,
+            condition: [condition.lacks_link, condition.is_unmounting, condition.orders_by_machine].map(u8::from),
             descriptor: self.person.to_raw(),
             tolerance: RawTolerance::encode(tolerance),
         };

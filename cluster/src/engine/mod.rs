@@ -29,6 +29,7 @@
 //! | `fencing` | `actions` | Fencing methods that the driver performs |
 //! | | `confirmations` | Fencing confirmations that follow from observation alone |
 //! | | `incarnations` | Incarnations on this host that are known to have ended |
+//! | | `stop_reports` | Confirmations from a node that has lost the disk but not the network |
 //! | `reports` | `recorder` | The event log on the disk |
 //! | | `notice` | Events for the driver |
 //! | | `status` | The state of each node, for status output |
@@ -137,6 +138,7 @@ pub struct Engine {
     has_transferred_locks: bool,
     incarnations: fencing::incarnations::EndedIncarnations,
     evidence: fencing::confirmations::Evidence,
+    stop_reports: fencing::stop_reports::StopReports,
     /// The sector of this node's join request, while that still has to be withdrawn.
     request_to_withdraw: Option<u16>,
     /// The victims for which this node has issued [`Output::Recover`].
@@ -186,6 +188,7 @@ impl Engine {
             has_transferred_locks: false,
             incarnations: fencing::incarnations::EndedIncarnations::default(),
             evidence: fencing::confirmations::Evidence::default(),
+            stop_reports: fencing::stop_reports::StopReports::default(),
             request_to_withdraw: None,
             recovering: BTreeSet::new(),
             recovered: BTreeSet::new(),
@@ -369,6 +372,7 @@ impl Engine {
         self.recorder.begin_incarnation();
         self.stall.begin_incarnation();
         self.fencing = fencing::actions::FencingState::default();
+        self.stop_reports = fencing::stop_reports::StopReports::default();
         self.partition = partition::Partition::default();
         self.recovering.clear();
         self.recovered.clear();
@@ -490,6 +494,7 @@ impl Engine {
         self.recovered.retain(is_victim);
         self.fencing.retain(is_victim);
         self.incarnations.prune(epoch);
+        self.stop_reports.prune(epoch);
         if self.requested_lease == Some(epoch.lease) {
             self.requested_lease = None;
         }

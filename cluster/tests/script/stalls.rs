@@ -11,7 +11,7 @@ use super::{Script, WriteKind, WriteOutcome, config, member, recoverer_of};
 /// A name, and the scenario.
 pub type Scenario = (&'static str, fn() -> bool);
 
-pub const ALL: [Scenario; 17] = [
+pub const ALL: [Scenario; 18] = [
     ("a victim that misses its eviction", victim_misses_its_eviction),
     ("a reply during the vote", reply_during_the_vote),
     ("a newcomer beside an isolated member", newcomer_beside_isolated_member),
@@ -29,6 +29,7 @@ pub const ALL: [Scenario; 17] = [
     ("a node that is cut off", cut_off_node),
     ("a successor that never reclaims", successor_never_reclaims),
     ("a removed watchdog", removed_watchdog),
+    ("a stalled node with a write in flight", stalled_with_write_in_flight),
 ];
 
 /// Adds a node of this release that runs services.
@@ -92,8 +93,8 @@ fn overlaps_when_isolated(script: &mut Script, node: usize) -> bool {
 
 fn victim_misses_its_eviction() -> bool {
     let mut script = cluster(2, reserving);
-    // In a partition, the node with the higher slot is evicted.
-    let node = usize::from(member(&script, 1).slot > member(&script, 0).slot);
+    // In a partition, the node with the higher machine identity is evicted.
+    let node = 1;
     let victim = member(&script, node);
     script.nodes[node].is_isolated = true;
     during_the_vote(&mut script, 1 - node, |script| stall_disk(script, node));
@@ -292,4 +293,30 @@ fn removed_watchdog() -> bool {
         script.run(1000);
         script.register(slot).person.watchdog != watchdog
     })
+}
+
+/// Runs until node 0 starts a fence agent or recovers `victim`, and returns whether it was the agent.
+pub fn is_powered_off(script: &mut Script, victim: NodeId) -> bool {
+    let runs_agent = |script: &Script| script.nodes[0].outputs.iter().any(|it| matches!(it, Output::Fence { .. }));
+    let end = script.now.after(Span::ms(100_000));
+    while !runs_agent(script) && recoverer_of(script, victim).is_none() {
+        assert!(script.now < end, "no takeover");
+        script.run(10);
+    }
+    runs_agent(script)
+}
+
+fn stalled_with_write_in_flight() -> bool {
+    let mut script = cluster(2, |number| config(number, Fences::AGENT));
+    let victim = member(&script, 1);
+    // Writes that had stopped during an earlier stall do not count.
+    stall_disk(&mut script, 1);
+    script.run(5000);
+    script.nodes[1].engine.note_writes_stopped();
+    script.set_write_policy(1, |_, _| WriteOutcome::Succeeds);
+    script.complete_reads(1);
+    script.complete_writes(1, Ok(()));
+    script.run_until("it resumes", |script| script.has_lease(1));
+    stall_disk(&mut script, 1);
+    !is_powered_off(&mut script, victim)
 }

@@ -269,6 +269,7 @@ impl Simulation {
         let idle = drained && process.engine_writes == 0;
         if !process.gate_is_open(local) && idle {
             // With the gate closed and no write in flight, the watchdog has nothing to guard.
+            process.engine.note_writes_stopped();
             self.machines[machine].watchdog = None;
         }
         let Some(process) = &mut self.machines[machine].process else { return };

@@ -131,7 +131,8 @@ impl Simulation {
         // A change of the lease also makes an epoch.
         let members = |sim: &Self| sim.chain.last().map(|epoch| epoch.members.clone());
         let (before, all) = (epoch(self), members(self));
-        self.run_until(self.now + 12 * S, |_| false);
+        // So does the end of a failed bootstrap, after four of the longest leases.
+        self.run_until(self.now + 18 * S, |_| false);
         let is_calm = |machine: &super::Machine| {
             let is_healthy = |process: &super::Process| {
                 process.paused_until.is_none() && process.engine.has_lease() && process.engine_writes == 0

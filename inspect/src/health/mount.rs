@@ -1,5 +1,6 @@
 //! Assesses the health of a volume that is mounted on this host, from the replies of its daemon.
 
+use node::linux::fence::methods::{IS_UNSAFE, WAITS_FOR_REBOOT};
 use std::path::Path;
 
 use control::faults::Faults;
@@ -84,14 +85,21 @@ pub fn assess(place: &str, device: &Path, replies: &Replies) -> (Vec<Problem>, S
         }
         _ => "single-node mode".to_owned(),
     };
-    let remark = if unsafe_fencing(fencing).is_empty() { "" } else { "; fencing is unsafe" };
-    (problems, healthy + remark)
+    let has_warning = |words: &str| fencing.warnings.iter().any(|warning| warning.contains(words));
+    let remark = if has_warning(IS_UNSAFE) {
+        "; fencing is unsafe".to_owned()
+    } else if has_warning(WAITS_FOR_REBOOT) {
+        format!("; {WAITS_FOR_REBOOT}")
+    } else {
+        String::new()
+    };
+    (problems, healthy + &remark)
 }
 
-/// The warnings about methods that can corrupt the volume, escaped. The operator has chosen them, so they leave the
-/// health as it is.
-pub fn unsafe_fencing(fencing: &FenceReport) -> Vec<String> {
-    let warnings = fencing.warnings.iter().filter(|warning| warning.contains(node::linux::fence::methods::IS_UNSAFE));
+/// The warnings about methods that can corrupt the volume or cover only some failures, escaped. The operator has chosen
+/// them, so they leave the health as it is.
+pub fn fencing_warnings(fencing: &FenceReport) -> Vec<String> {
+    let warnings = fencing.warnings.iter().filter(|it| it.contains(IS_UNSAFE) || it.contains(WAITS_FOR_REBOOT));
     warnings.map(|warning| escape(warning.as_bytes())).collect()
 }
 

@@ -148,6 +148,11 @@ impl Node {
         self.membership.announce(fences, is_set);
     }
 
+    /// See [`Engine::note_writes_stopped`].
+    pub(crate) const fn note_writes_stopped(&mut self) {
+        self.membership.note_writes_stopped();
+    }
+
     /// See [`Engine::publish`].
     pub(crate) fn publish(&mut self, addresses: Vec<SocketAddrV6>) {
         self.membership.publish(addresses);

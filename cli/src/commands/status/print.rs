@@ -10,7 +10,7 @@ use fuse_mount::control::roster::{Offline, Roster};
 use fuse_mount::control::{Fencing, Nodes};
 use inspect::cluster_area;
 use inspect::health::disk::DiskStatus;
-use inspect::health::mount::{Replies, assess, state_words, unsafe_fencing};
+use inspect::health::mount::{Replies, assess, fencing_warnings, state_words};
 use inspect::health::{Problem, summarize};
 use inspect::presence::Presence;
 use inspect::text::date;
@@ -29,7 +29,7 @@ pub(super) fn show_mount(
     let location = escape(mounted_on.as_os_str().as_encoded_bytes());
     let (problems, healthy) = assess(&location, device, replies);
     headline(out, &location, &problems, &healthy)?;
-    let warnings = unsafe_fencing(fencing);
+    let warnings = fencing_warnings(fencing);
     if !warnings.is_empty() || out.is_json() {
         out.lines("warnings", warnings.into_iter())?;
     }

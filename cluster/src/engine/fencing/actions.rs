@@ -170,11 +170,14 @@ impl Engine {
     }
 
     pub(crate) fn advance_fencing(&mut self, now: Tick) {
-        if !matches!(self.phase, Phase::Member { .. }) || self.is_suspended {
+        let Some(me) = self.member().filter(|_| !self.is_suspended) else { return };
+        if self.epoch.victims.is_empty() && !mutant!(FencedBeforeDecided) {
             return;
         }
-        // Each member waits one lease per rank, so that it acts only if those before it have not succeeded.
-        let delay = self.times().lease.part(self.rank().unwrap_or(u64::MAX), 1);
+        // Each member waits one lease per rank, so that it acts only if those before it have not succeeded. The volumes
+        // of a machine thus leave a fence agent to the same peer.
+        let rank = self.in_machine_order(self.active_members(), me).iter().take_while(|slot| **slot != me.slot).count();
+        let delay = self.times().lease.part(u64::try_from(rank).unwrap_or(u64::MAX), 1);
         if now.since(self.epoch_since) < delay {
             return;
         }
@@ -193,13 +196,14 @@ impl Engine {
                 continue;
             }
             attempt.end_round_if_exhausted(&fence_methods, retry_at);
-            if now >= attempt.not_before
-                && let Some(method) = attempt.next_method(&fence_methods)
-                && (method != FenceMethodKind::Agent || !spares_machine)
-            {
-                attempt.in_flight = Some(method);
-                self.out.push_back(Output::Fence { victim, rung: method, person: descriptor });
+            let Some(method) = attempt.next_method(&fence_methods).filter(|_| now >= attempt.not_before) else {
+                continue;
+            };
+            if method == FenceMethodKind::Agent && (spares_machine || self.awaits_stop_report(victim, now)) {
+                continue;
             }
+            self.fencing.attempts.entry(victim).or_default().in_flight = Some(method);
+            self.out.push_back(Output::Fence { victim, rung: method, person: descriptor });
         }
     }
 

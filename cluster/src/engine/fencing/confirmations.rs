@@ -120,6 +120,10 @@ impl Engine {
             Some(State::DrainedInDoubt) => return Some(FencingConfirmation::DrainedInDoubt),
             Some(State::Founding | State::Member | State::Frozen) | None => {}
         }
+        // Its heartbeats go on if the disk returns, so its slot must not be reused yet.
+        if self.has_reported_stop(node, now) {
+            return Some(FencingConfirmation::DrainedInDoubt);
+        }
         let descriptor = self.view.descriptor_of(node)?;
         if self.has_rebooted(node, now) {
             return Some(FencingConfirmation::NewBoot);

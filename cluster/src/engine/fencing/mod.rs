@@ -3,3 +3,4 @@
 pub(super) mod actions;
 pub(super) mod confirmations;
 pub(super) mod incarnations;
+pub(super) mod stop_reports;

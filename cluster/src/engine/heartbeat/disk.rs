@@ -485,6 +485,7 @@ impl Engine {
             return;
         }
         self.lease_until = until;
+        self.stop_reports.lease_renewed();
         self.advance_mark(node);
         self.tolerance_renewed(self.heartbeat.began);
         self.pet_until =

@@ -113,7 +113,22 @@ impl Engine {
         };
         let staying: SlotSet = alive.iter().filter(stays).collect();
         let linked: SlotSet = staying.iter().filter(|slot| !self.tie_break_of(*slot, me).lacks_link).collect();
-        matrix::survivors_preferring(alive, if linked.is_empty() { staying } else { linked }, senders_of)
+        let preferred = if linked.is_empty() { staying } else { linked };
+        matrix::survivors_in_order(&self.in_machine_order(alive, me), preferred, senders_of)
+    }
+
+    /// Orders members by the identities of their machines, so that all volumes of those machines agree. If one member
+    /// cannot do that, all use the order of the slots.
+    pub(crate) fn in_machine_order(&self, members: SlotSet, me: NodeId) -> Vec<SlotNo> {
+        let mut slots: Vec<SlotNo> = members.iter().collect();
+        if slots.iter().all(|slot| self.tie_break_of(*slot, me).orders_by_machine) {
+            let descriptor = |slot: SlotNo| match self.epoch.member(slot)? {
+                node if node == me => Some(&self.config.person),
+                node => self.view.descriptor_of(node),
+            };
+            slots.sort_by_key(|slot| descriptor(*slot).map(|descriptor| descriptor.host.machine));
+        }
+        slots
     }
 
     /// When to evict a member that has been cut off from `since` on. While the network switch is down, eviction waits

@@ -40,7 +40,7 @@ impl ProposalState {
 
 impl Engine {
     /// The members that are able to propose: this node, and each running peer with a lease and a recent heartbeat.
-    fn active_members(&self) -> SlotSet {
+    pub(crate) fn active_members(&self) -> SlotSet {
         let silent = |node: &NodeId| match self.view.heartbeat_of(*node) {
             _ if self.incarnations.has_exited(*node) => true,
             Some(heartbeat) => {

@@ -124,7 +124,7 @@ impl StallState {
         };
     }
 
-    fn send(&mut self, to: Nonce, probe: StallProbe) {
+    pub(crate) fn send(&mut self, to: Nonce, probe: StallProbe) {
         if self.is_enabled && self.probes.len() < PROBES_MAX {
             self.probes.push_back((to, probe));
         }
@@ -139,7 +139,7 @@ impl Engine {
     /// As [`Engine::handle`]. Afterwards call [`Engine::poll_probe`] as well.
     pub fn handle_stall(&mut self, input: StallInput, now: Tick) {
         match input {
-            StallInput::Enable => self.stall.is_enabled = true,
+            StallInput::Enable => (self.stall.is_enabled, self.tie_break.orders_by_machine) = (true, true),
             StallInput::SetDeadAfter(dead_after) => {
                 let serial = self.stall.setting.map_or(0, |setting| setting.serial).saturating_add(1);
                 self.stall.setting = Some(Setting { serial, dead_after });
@@ -309,7 +309,7 @@ impl Engine {
     }
 
     fn probe_received(&mut self, from: Nonce, probe: StallProbe, now: Tick) {
-        if !self.epoch.lists_nonce(from) {
+        if !self.epoch.lists_nonce(from) || self.handle_stop_probe(from, probe) {
             return;
         }
         let may_reply = self.member().is_some() && self.epoch.member_by_nonce(from).is_some();

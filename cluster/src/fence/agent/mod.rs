@@ -56,14 +56,16 @@ impl AgentFence {
         self.expect_success("on", Some(&self.plug_of(target))).map(drop)
     }
 
-    /// Powers a machine off and verifies that it is off. Returns whether the agent's output shows that the machine had
-    /// been on, in the wording of fence-agents.
+    /// Runs the action `off`. Returns whether the agent's output shows that the machine had been on, in the wording of
+    /// fence-agents.
     fn switch_off(&self, target: &Target) -> Result<bool, FenceError> {
-        let plug = self.plug_of(target);
-        let stdout = self.expect_success("off", Some(&plug))?;
-        let status = self.run("status", Some(&plug))?;
+        Ok(self.expect_success("off", Some(&self.plug_of(target)))?.trim_ascii() == b"Success: Powered OFF")
+    }
+
+    fn verify_off(&self, target: &Target) -> Result<(), FenceError> {
+        let status = self.run("status", Some(&self.plug_of(target)))?;
         if status.status.code() == Some(STATUS_OFF) {
-            return Ok(stdout.trim_ascii() == b"Success: Powered OFF");
+            return Ok(());
         }
         Err(FenceError::NotProven {
             method: NAME,
@@ -109,6 +111,7 @@ impl FenceMethod for AgentFence {
 
     /// Powers the machine off and then queries its status, because the success of `off` alone is not trusted.
     fn fence(&mut self, target: &Target) -> Result<(), FenceError> {
-        self.switch_off(target).map(drop)
+        self.switch_off(target)?;
+        self.verify_off(target)
     }
 }

@@ -232,16 +232,34 @@ impl CheckedAgents {
         self.of_target(target)?.fence(target)
     }
 
-    /// As [`Self::fence`]. Returns whether the machine was on. A saved or suspended guest counts as off.
+    /// Whether the machine of `target` is on; `None` if the agent fails. A saved or suspended guest counts as off.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_on(&self, target: &Target) -> Option<bool> {
+        let agent = self.of_target(target).ok()?;
+        match agent.run("status", Some(&agent.plug_of(target))).ok()?.status.code()? {
+            0 => Some(true),
+            STATUS_OFF => Some(false),
+            _ => None,
+        }
+    }
+
+    /// The first step of [`Self::fence`]. Returns whether the agent says that the machine had been on.
     ///
     /// # Errors
     /// As [`Self::fence`].
     #[doc(hidden)]
     pub fn switch_off(&self, target: &Target) -> Result<bool, FenceError> {
-        let agent = self.of_target(target)?;
-        let was_on = agent.run("status", Some(&agent.plug_of(target))).is_ok_and(|it| it.status.success());
-        // The machine may be powered on between the two actions, so both results count.
-        Ok(agent.switch_off(target)? || was_on)
+        self.of_target(target)?.switch_off(target)
+    }
+
+    /// The second step of [`Self::fence`].
+    ///
+    /// # Errors
+    /// The agent does not report the machine as off.
+    #[doc(hidden)]
+    pub fn verify_off(&self, target: &Target) -> Result<(), FenceError> {
+        self.of_target(target)?.verify_off(target)
     }
 
     /// Powers on the machine of `target`.

@@ -16,7 +16,7 @@ use futures_util::future::BoxFuture;
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 
-use super::{FenceMethodStatus, HostFencer, follow, reserve};
+use super::{FenceMethodStatus, HostFencer, follow, power, reserve};
 use crate::engine::io::Input;
 use crate::linux::clock::now;
 use crate::linux::in_flight::Notes;
@@ -61,24 +61,13 @@ impl FencingMember {
         self.is_unfenced(victim)
     }
 
-    fn is_unfenced(&self, victim: NodeId) -> bool {
+    pub(super) fn is_unfenced(&self, victim: NodeId) -> bool {
         self.inspect(|node| {
             node.membership()
                 .epoch()
                 .victim(victim.slot)
                 .is_some_and(|found| found.node == victim && found.fenced.is_none())
         })
-    }
-
-    /// Powers on the machine of a victim that an agent has powered off. It first waits until an epoch records the
-    /// fencing, and then for a lease, so that no other node powers it off again.
-    async fn switch_on(self, target: Target) {
-        while self.is_unfenced(target.node) {
-            tokio::time::sleep(POLL).await;
-        }
-        let lease = self.inspect(|node| node.membership().epoch().lease);
-        tokio::time::sleep(Duration::from_millis(lease.as_ms().into())).await;
-        self.fencer.clone().switch_on(target).await;
     }
 
     /// Performs a duty of the membership engine. Blocks.
@@ -115,6 +104,7 @@ impl HostFencer {
         if member.fencer.has_disk() {
             tokio::spawn(reserve::watch(member.clone()));
         }
+        tokio::spawn(power::mark_unfenced_boots(member.clone()));
         tokio::spawn(follow::follow_policy(member));
     }
 }
@@ -138,14 +128,10 @@ impl Fencer for HostFencer {
             if method == FenceMethodKind::Agent && !member.wait_out_boot_grace(target.node).await {
                 return false;
             }
-            let is_fenced =
-                self.run_method(method, target.clone(), member.inspect(|node| node.membership().member())).await;
-            match method {
-                FenceMethodKind::SameHost if is_fenced => wait_for_remains(&target.person.host).await,
-                FenceMethodKind::Agent if is_fenced => {
-                    tokio::spawn(member.switch_on(target));
-                }
-                _ => {}
+            let host = target.person.host;
+            let is_fenced = self.run_method(&member, method, target).await;
+            if is_fenced && method == FenceMethodKind::SameHost {
+                wait_for_remains(&host).await;
             }
             is_fenced
         })

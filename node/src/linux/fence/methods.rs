@@ -11,6 +11,10 @@ pub const SILENCE_WARNING: &str = "Silence counts as fencing, which is unsafe: a
 #[doc(hidden)]
 pub const IS_UNSAFE: &str = "is unsafe";
 
+/// Part of the warning about nodes that only the method `reboot` covers.
+#[doc(hidden)]
+pub const WAITS_FOR_REBOOT: &str = "takeover waits for a reboot";
+
 /// The warning about a node that announces a watchdog which may not stop its writes.
 #[doc(hidden)]
 #[must_use]

@@ -20,6 +20,8 @@ pub mod host_file;
 mod host_lock;
 pub mod methods;
 mod options;
+mod power;
+mod reboot;
 mod registration;
 mod report;
 pub(super) mod reserve;
@@ -84,9 +86,10 @@ pub(super) struct HostFencer {
     /// The watchdog that peers may rely on.
     watchdog: Mutex<Option<Arc<TestedWatchdog>>>,
     drill: Drill,
+    reboot: reboot::RebootCheck,
     /// The state of the methods that are probed once per incarnation.
     findings: Mutex<Vec<FenceMethodStatus>>,
-    /// The victims whose machines were on until the agent ran.
+    /// The victims whose machines this node has powered off, and has yet to power on.
     powered_off: Mutex<BTreeSet<NodeId>>,
     /// The fencing failures logged so far. Fencing is retried indefinitely, and each reason is logged once.
     failures: Mutex<BTreeSet<String>>,
@@ -109,6 +112,7 @@ impl HostFencer {
             update_lock: tokio::sync::Mutex::default(),
             watchdog: Mutex::default(),
             drill: Drill::default(),
+            reboot: reboot::RebootCheck::default(),
             findings: Mutex::default(),
             powered_off: Mutex::default(),
             failures: Mutex::default(),
@@ -194,16 +198,6 @@ impl HostFencer {
         Input::Equipped { fences, watchdog, has_agent }
     }
 
-    fn power_off(&self, target: &Target) -> Result<(), FenceError> {
-        if target.person.name == self.name {
-            return Err(unusable(AGENT, "the node has the name of this node, so the agent would power off this host"));
-        }
-        let agent = self.agent().ok_or_else(|| unusable(AGENT, "none is configured"))?;
-        let was_on = agent.switch_off(target)?;
-        self.powered_off.lock().extend(was_on.then_some(target.node));
-        Ok(())
-    }
-
     /// Kills the daemon of a same-host peer, unless it has already exited.
     fn kill(&self, target: &Target, own: Option<NodeId>) -> Result<(), FenceError> {
         let host = &target.person.host;
@@ -217,18 +211,17 @@ impl HostFencer {
         Ok(())
     }
 
-    /// Runs one fencing method against `target`, and returns whether it confirmed the fencing. `own` is this node.
-    async fn run_method(self: Arc<Self>, method: FenceMethodKind, target: Target, own: Option<NodeId>) -> bool {
+    /// Runs one fencing method against `target`, and returns whether it confirmed the fencing.
+    async fn run_method(self: Arc<Self>, member: &FencingMember, method: FenceMethodKind, target: Target) -> bool {
         let victim = format!("{} ({})", target.person.name, target.node);
         let started = Instant::now();
         let result = match method {
             FenceMethodKind::Reservation => self.reserver.fence(target).await,
-            FenceMethodKind::Agent | FenceMethodKind::SameHost => {
+            FenceMethodKind::Agent => member.power_off(target).await,
+            FenceMethodKind::SameHost => {
                 let fencer = Arc::clone(&self);
-                let fence = move || {
-                    if method == FenceMethodKind::Agent { fencer.power_off(&target) } else { fencer.kill(&target, own) }
-                };
-                let done = tokio::task::spawn_blocking(fence).await;
+                let own = member.inspect(|node| node.membership().member());
+                let done = tokio::task::spawn_blocking(move || fencer.kill(&target, own)).await;
                 done.unwrap_or_else(|_| Err(unusable("fencing", "this node is shutting down")))
             }
         };
@@ -246,22 +239,5 @@ impl HostFencer {
             }
         }
         result.is_ok()
-    }
-
-    /// Powers on a machine that an agent has powered off, if it was on before.
-    pub(super) async fn switch_on(self: Arc<Self>, target: Target) {
-        let Some(agent) = self.agent() else { return };
-        if !self.powered_off.lock().remove(&target.node) {
-            return tracing::warn!(
-                node = %target.person.name,
-                "a fenced machine stays off, because the agent had not reported it as on. If it is a saved or \
-                 suspended guest, discard that state before starting it: resuming it can corrupt the volume"
-            );
-        }
-        let done =
-            tokio::task::spawn_blocking(move || agent.switch_on(&target).map_err(|error| describe_error(&error)));
-        if let Ok(Err(why)) = done.await {
-            tracing::warn!(error = %why, "cannot power a fenced node back on; power it on manually");
-        }
     }
 }

@@ -14,6 +14,8 @@ use crate::linux::fence::FencingMember;
 use crate::status::Fencing;
 use crate::status::{Coverage, FenceReport};
 
+const REBOOT: &str = "reboot";
+
 /// Whether other machines may be attached to the device. Image files, loop devices and RAM disks are local.
 fn may_be_shared(device: &Path) -> bool {
     let Some(found) = std::fs::metadata(device).ok().filter(|found| found.file_type().is_block_device()) else {
@@ -24,6 +26,23 @@ fn may_be_shared(device: &Path) -> bool {
     let sysfs = std::fs::canonicalize(format!("/sys/dev/block/{major}:{minor}")).unwrap_or_default();
     let name = sysfs.file_name().unwrap_or_default().to_string_lossy();
     !["loop", "ram", "zram"].iter().any(|local| name.starts_with(local))
+}
+
+/// Says what the method `reboot` covers, if a member or a victim has no other method.
+fn reboot_warning(members: &[PeerStatus], covered: &[Coverage]) -> Option<String> {
+    let depends_on_it = |member: &&PeerStatus| match covered.iter().find(|it| it.id == member.node.to_string()) {
+        Some(coverage) => coverage.methods == [REBOOT],
+        None => member.person.fences.has(Fences::REBOOT) && member.part == MembershipRole::Evicted { is_blocked: true },
+    };
+    let names: Vec<&str> = members.iter().filter(depends_on_it).map(|member| member.person.name.as_str()).collect();
+    (!names.is_empty()).then(|| {
+        format!(
+            "For {}, {}. The watchdog forces one if the guest hangs. It does not cover a guest that is paused, powered \
+             off or without its disk; that needs the hypervisor's restart, a fence agent or lunfs evict.",
+            names.join(", "),
+            methods::WAITS_FOR_REBOOT
+        )
+    })
 }
 
 impl FencingMember {
@@ -95,6 +114,7 @@ impl FencingMember {
         let peers = members.iter().filter(|member| member.node.nonce != own);
         warnings.extend(peers.filter_map(|peer| methods::watchdog_warning(&peer.person)));
         warnings.extend(members.iter().filter_map(|member| methods::agent_warning(&member.person)));
+        warnings.extend(reboot_warning(&members, &nodes));
         warnings.extend(host_fencer.trusts_silence().then(|| methods::SILENCE_WARNING.to_owned()));
         if setup.agent.is_some_and(|agent| !agent.has_metadata()) {
             warnings.push(
@@ -131,11 +151,12 @@ impl FencingMember {
         let remote: Vec<&NodeDescriptor> = peers.filter(|peer| !own.host.same_boot(&peer.host)).collect();
         let cover = |member: &PeerStatus| {
             let is_local = member.node.nonce == nonce;
-            let methods = if is_local {
+            let mut methods = if is_local {
                 self.methods_against_self(own, &remote)
             } else {
                 self.methods_against(own, &member.person)
             };
+            methods.extend(member.person.fences.has(Fences::REBOOT).then_some(REBOOT));
             Coverage {
                 name: member.person.name.clone(),
                 id: member.node.to_string(),
@@ -155,7 +176,8 @@ impl FencingMember {
         let problem = format!(
             "No fencing method covers {}. If such a node fails, other machines cannot take over until it returns or an \
              operator runs lunfs evict.{single} On every node, run: lunfs fence set {volume} agent=FILE (or, on \
-             a physical machine, watchdog=/dev/watchdog; see lunfs fence set --help)",
+             a physical machine, watchdog=/dev/watchdog; see lunfs fence set --help). A guest can \
+             instead mount from fstab, with a watchdog device and systemd's RuntimeWatchdogSec.",
             exposed.join(", ")
         );
         (nodes, vec![problem])

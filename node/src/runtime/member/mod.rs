@@ -151,11 +151,12 @@ struct State {
 }
 
 impl State {
-    /// Disarms the watchdog if the node has no lease, and neither a write of the client nor one of a Paxos register is
-    /// in flight. The watchdog then has nothing to guard.
-    fn disarm_watchdog_if_drained(&mut self) {
+    /// Acts if the node has no lease, and neither a write of the client nor one of a Paxos register is in flight. The
+    /// watchdog then has nothing to guard, and peers need not power the machine off.
+    fn act_if_drained(&mut self) {
         if self.is_drained && self.register_writes == 0 && !self.node.membership().has_lease() {
             self.is_drained = false;
+            self.node.note_writes_stopped();
             self.queue.push_duty(Duty::DisarmWatchdog);
         }
     }
@@ -352,7 +353,7 @@ impl Member {
     }
 
     /// Reports that a suspended client has no write in flight, so that a hardware watchdog can be disarmed. Unlike the
-    /// input `Drained`, this does not affect the membership.
+    /// input `Drained`, this does not end the membership.
     ///
     /// Call it after the event `Frozen`, when every write has completed and [`drain`](cluster::times::Times::drain) has
     /// passed since the last failed one. Without this call, the watchdog resets the machine unless the lease is renewed
@@ -466,7 +467,7 @@ impl Member {
         if let Some(read) = state.node.poll_steady_read() {
             self.read_steadily(read);
         }
-        state.disarm_watchdog_if_drained();
+        state.act_if_drained();
         self.announce_notices(state);
     }
 }

@@ -98,7 +98,7 @@ impl Member {
                 state.streams.end();
                 state.same_host_peers.clear();
                 state.has_left = true;
-                state.disarm_watchdog_if_drained();
+                state.act_if_drained();
                 state.queue.push_duty(Duty::GiveUpDisk { is_clean: clean });
                 state.queue.push_event(Output::Membership(membership::Output::Left { clean }));
             }

@@ -45,7 +45,9 @@ impl Member {
         let Some(Datagram { from, to, probe }) = Datagram::decode(key, bytes) else {
             return false;
         };
-        if to == self.inspect(|node| node.membership().nonce()) {
+        let is_premature =
+            probe.is_stop_query() && self.0.client.services().is_some_and(|services| !services.is_idle());
+        if to == self.inspect(|node| node.membership().nonce()) && !is_premature {
             self.handle_stall(StallInput::Received { from, probe });
         }
         true
