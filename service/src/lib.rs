@@ -51,3 +51,5 @@ mod unit;
 pub use address::is_floating;
 pub use interlock::Interlock;
 pub use unit::search_path;
+#[doc(hidden)]
+pub use unit::start_interrupted_units;

@@ -3,8 +3,6 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use std::sync::Arc;
-
 use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
@@ -108,18 +106,21 @@ impl Admin {
         Ok(())
     }
 
-    /// Refuses a new unit that, on this host, has a member in common with another service. Each node repeats this
-    /// check before a start.
+    /// Refuses a new unit that, on this host, is a foundation of the volume or has a member in common with another
+    /// service. Each node repeats this check before a start.
     async fn check_units(&self, previous: &Catalog, next: &Catalog) -> Result<(), Rejection> {
-        let Some(manager) = &self.manager else { return Ok(()) };
-        let context = Arc::clone(&manager.context);
+        // Only a node that runs services has to keep its search for systemctl off the volume.
+        let mount = self.manager.as_ref().map_or_else(|| "/dev/null".into(), |it| it.context.settings.mount.clone());
         let previous = previous.clone();
         let next = next.clone();
         let find = move || {
             let is_new =
                 |new: &&Definition| previous.service(&new.name).is_none_or(|old| old.definition.program != new.program);
             let mut new = next.services.iter().map(|service| &service.definition).filter(is_new);
-            new.find_map(|new| Some(Rejection::of(&new.name, "unit", runner::unit_conflict(&context, new, &next)?)))
+            new.find_map(|new| {
+                let reason = runner::unit_foundation(&mount, new).or_else(|| runner::unit_conflict(&mount, new, &next));
+                Some(Rejection::of(&new.name, "unit", reason?))
+            })
         };
         tokio::task::spawn_blocking(find).await.ok().flatten().map_or(Ok(()), Err)
     }

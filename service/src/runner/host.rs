@@ -1,5 +1,6 @@
 //! Keeps the programs of services from running on this host without a supervisor. All functions block.
 
+use std::path::Path;
 use std::sync::Once;
 use std::time::Instant;
 
@@ -11,11 +12,14 @@ use crate::options::Spec;
 use crate::unit::{Unit, sleep};
 
 /// Ties the unit of a service to its owner, and stops it if it is active on this host without a supervisor. Does
-/// nothing while an instance runs here.
+/// nothing while an instance runs here, or if the unit may be a foundation of the volume.
 pub(crate) fn stop_stray_unit(context: &Context, spec: &Spec) {
     static WARNING: Once = Once::new();
     let service = &spec.definition.name;
-    let Some(mut unit) = unit_of(context, &spec.definition) else { return };
+    let Some(mut unit) = unit_of(&context.settings.mount, &spec.definition) else { return };
+    if unit.foundation(&mut sleep) != Ok(Ok(None)) {
+        return;
+    }
     let Ok(Some(_lock)) = unit.try_lock() else { return };
     // If starts were still allowed, the unit's daemon and supervisor have died. Another node may then own the service,
     // so a graceful stop is not safe.
@@ -44,13 +48,19 @@ pub(crate) fn stop_stray_unit(context: &Context, spec: &Spec) {
     }
 }
 
+/// Why lunfs must never stop the unit of `definition`, as far as this host can tell.
+pub(crate) fn unit_foundation(mount: &Path, definition: &Definition) -> Option<String> {
+    let Ok(found) = unit_of(mount, definition)?.foundation(&mut sleep);
+    found.ok()?
+}
+
 /// Why `definition` cannot run beside the other services of `catalog`: their locks differ, so a unit that they share
 /// could be active on two nodes.
-pub(crate) fn unit_conflict(context: &Context, definition: &Definition, catalog: &Catalog) -> Option<String> {
-    let mut unit = unit_of(context, definition)?;
+pub(crate) fn unit_conflict(mount: &Path, definition: &Definition, catalog: &Catalog) -> Option<String> {
+    let mut unit = unit_of(mount, definition)?;
     let mut others = catalog.services.iter().map(|other| &other.definition).filter(|it| it.name != definition.name);
     others.find_map(|other| {
-        let shared = quoted(&unit.member_shared_with(&mut unit_of(context, other)?)?);
+        let shared = quoted(&unit.member_shared_with(&mut unit_of(mount, other)?)?);
         Some(format!("unit {shared} would belong to both service {} and service {}", other.name, definition.name))
     })
 }
@@ -59,9 +69,12 @@ pub(crate) fn unit_conflict(context: &Context, definition: &Definition, catalog:
 /// `defined` services names any longer.
 pub(crate) fn clean_host(context: &Context, defined: &[Spec]) {
     tracking::kill_abandoned();
-    let units = defined.iter().filter_map(|spec| match &spec.definition.program {
+    let mount = &context.settings.mount;
+    // An older daemon has also confined the foundations.
+    let defined = defined.iter().filter(|spec| unit_foundation(mount, &spec.definition).is_none());
+    let units = defined.filter_map(|spec| match &spec.definition.program {
         Program::Unit(name) => Some(name.as_str()),
         Program::Command(_) => None,
     });
-    Unit::release_others(&context.settings.mount, &units.collect::<Vec<_>>());
+    Unit::release_others(mount, &units.collect::<Vec<_>>());
 }

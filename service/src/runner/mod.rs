@@ -16,7 +16,7 @@ use tokio::net::UnixStream;
 use tokio::sync::{oneshot, watch};
 use tokio::time::Instant;
 
-pub(crate) use self::host::{clean_host, stop_stray_unit, unit_conflict};
+pub(crate) use self::host::{clean_host, stop_stray_unit, unit_conflict, unit_foundation};
 pub(crate) use self::tracking::Marks;
 use self::tracking::Tracking;
 use crate::address;
@@ -59,8 +59,15 @@ pub(crate) async fn run(
         let context = Arc::clone(&context);
         let definition = definition.clone();
         tokio::task::spawn_blocking(move || {
-            let conflict = context.catalog().and_then(|catalog| unit_conflict(&context, &definition, &catalog));
-            (unit_of(&context, &definition), conflict)
+            let mount = &context.settings.mount;
+            let conflict = context.catalog().and_then(|catalog| unit_conflict(mount, &definition, &catalog));
+            let unit = unit_of(mount, &definition);
+            // A unit that cannot be examined may be a foundation too.
+            let foundation = unit.as_ref().and_then(|unit| {
+                let Ok(found) = unit.foundation(&mut unit::sleep);
+                found.unwrap_or_else(Some)
+            });
+            (unit, foundation.or(conflict))
         })
     };
     let (unit, conflict) = tokio::select! {
@@ -156,9 +163,9 @@ fn prepare(context: &Context, definition: &Definition) -> io::Result<(Option<Tra
     }
 }
 
-fn unit_of(context: &Context, definition: &Definition) -> Option<Unit> {
+fn unit_of(mount: &std::path::Path, definition: &Definition) -> Option<Unit> {
     let Program::Unit(name) = &definition.program else { return None };
-    Unit::find(name, &context.settings.mount)
+    Unit::find(name, mount)
 }
 
 fn spawn(context: &Context) -> io::Result<(Child, UnixStream)> {

@@ -2,6 +2,8 @@
 //! it, transitively.
 
 mod drop_in;
+mod foundation;
+mod interrupted;
 mod state;
 mod systemctl;
 mod watch;
@@ -16,6 +18,7 @@ use rustix::process::Pid;
 use serde::{Deserialize, Serialize};
 
 use self::drop_in::DropIn;
+pub use self::interrupted::start_interrupted_units;
 use self::state::{DEPENDENCIES, MEMBER_OF, MEMBERS, State};
 pub use self::systemctl::search_path;
 pub(crate) use self::systemctl::sleep;

@@ -11,9 +11,12 @@ use crate::definition::quoted;
 pub(super) const PROPERTIES: &str = "--property=Id,LoadState,ActiveState,SubState,Result,Job,Type,MainPID,ControlGroup,\
     NRestarts,ConditionResult,ConditionTimestampMonotonic,InactiveExitTimestampMonotonic,DropInPaths,\
     NeedDaemonReload,ConsistsOf,BoundBy,PropagatesStopTo,TriggeredBy,Triggers,\
-    Wants,Requires,BindsTo,Upholds,WantedBy,PartOf,StopPropagatedFrom";
+    Wants,Requires,BindsTo,Upholds,WantedBy,PartOf,StopPropagatedFrom,RequiredBy,RequisiteOf,Before,\
+    ActiveEnterTimestampMonotonic,ActiveExitTimestampMonotonic";
 /// The units that stop with a unit, and those that can start it.
 pub(super) const MEMBERS: &[&str] = &["ConsistsOf", "BoundBy", "PropagatesStopTo", "TriggeredBy"];
+/// All units that systemd stops with a unit.
+pub(super) const DEPENDENTS: &[&str] = &["ConsistsOf", "BoundBy", "PropagatesStopTo", "RequiredBy", "RequisiteOf"];
 /// The inverse of [`MEMBERS`].
 pub(super) const MEMBER_OF: &[&str] = &["PartOf", "BindsTo", "StopPropagatedFrom", "Triggers"];
 /// The units that start with a unit.

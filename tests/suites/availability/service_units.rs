@@ -93,6 +93,33 @@ fn a_unit_belongs_to_one_service_also_as_a_member_of_another_unit() {
 }
 
 #[test]
+fn a_unit_that_takes_the_network_or_the_volume_with_it_is_never_stopped() {
+    let link = format!("[Unit]\nBefore=network.target\nRequires=base.service\n{SLEEP}");
+    let units = [("link.service", link.as_str()), ("base.service", SLEEP), ("later.service", SLEEP)];
+    let (_watchdog, cluster) = booted("unit-foundation", 2, "", &units);
+    cluster.run(1, &["systemctl", "start", "link"]).ok();
+    let mount = cluster.run(1, &["systemd-escape", "--path", "--suffix=mount", &cluster.dir()]).ok().stdout;
+    for unit in ["link", "base", mount.trim()] {
+        let refusal = cluster.service(1, "add", &["app", "--force", "--unit", unit]).status_is(&[1]).stderr;
+        assert!(refusal.contains("never starts or stops it") && cluster.report(0, "app").is_null(), "{refusal}");
+    }
+    // A stored definition: its unit is a foundation only on the second node.
+    cluster.run(1, &["systemctl", "start", "later"]).ok();
+    let order =
+        "mkdir -p /run/systemd/system/later.service.d && cd $_ && printf '[Unit]\nBefore=network.target' >a.conf";
+    cluster.run(1, &["bash", "-c", &format!("{order} && systemctl daemon-reload")]).ok();
+    let before = cluster.processes(1, "later.service");
+    let refusal = cluster.service(0, "add", &["app", "--nodes", "n2", "--unit", "later"]).status_is(&[1]).stderr;
+    assert!(refusal.contains("never starts or stops it"), "{refusal}");
+    let status = cluster.run(0, &["lunfs", "status", &cluster.dir()]).text();
+    assert!(status.contains("never starts or stops it"), "{status}");
+    cluster.service(0, "rm", &["app"]).ok();
+    assert!(!before.is_empty() && cluster.processes(1, "later.service") == before);
+    cluster.run(1, &["systemctl", "stop", "later", "base"]).ok();
+    cluster.end();
+}
+
+#[test]
 fn crashes_of_a_member_count_although_the_unit_asks_for_restarts() {
     let server = format!("{PART}{SLEEP}Restart=always\nRestartSec=0\n");
     let (_watchdog, cluster) = booted("unit-crash", 2, "", &[("wrapper.service", WRAPPER), (SERVER, &server)]);
