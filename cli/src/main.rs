@@ -8,6 +8,7 @@ mod concurrently;
 mod output;
 #[cfg(target_env = "gnu")]
 mod resolver;
+mod systemd;
 mod waiting;
 
 fn main() -> std::process::ExitCode {

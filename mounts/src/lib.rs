@@ -7,6 +7,8 @@ pub mod connection;
 #[doc(hidden)]
 pub mod faults;
 pub mod features;
+#[doc(hidden)]
+pub mod fstab;
 pub mod mountinfo;
 pub mod registry;
 pub mod restart;

@@ -20,19 +20,26 @@ const TAGS: [(&str, &str, &str); 4] = [
 /// When there is no such device.
 pub fn resolve(spec: &Path) -> Result<PathBuf, MountError> {
     let missing = || MountError::NoSuchVolume { spec: spec.display().to_string() };
-    let tag = spec.to_str().and_then(|text| {
-        TAGS.iter()
-            .find_map(|(prefix, folder, name)| Some((text.strip_prefix(prefix)?.trim_matches('"'), folder, name)))
-    });
-    match tag {
-        Some((value, folder, name)) => {
-            let link = Path::new(folder).join(encoded(value));
-            let found = std::fs::canonicalize(link).ok().or_else(|| ask_blkid(name, value));
-            found.ok_or_else(missing)
+    match spec.to_str().and_then(parse_tag) {
+        Some((name, value, link)) => {
+            std::fs::canonicalize(link).ok().or_else(|| ask_blkid(name, value)).ok_or_else(missing)
         }
         // The caller reports a bad path when it opens the device.
         None => std::fs::canonicalize(spec).or_else(|_| std::path::absolute(spec)).map_err(|_| missing()),
     }
+}
+
+/// The name of a tag in blkid, its value, and udev's link.
+fn parse_tag(spec: &str) -> Option<(&'static str, &str, PathBuf)> {
+    TAGS.iter().find_map(|(prefix, folder, name)| {
+        let value = spec.strip_prefix(prefix)?.trim_matches('"');
+        Some((*name, value, Path::new(folder).join(encoded(value))))
+    })
+}
+
+/// The link that udev makes for a tag. `None` if `spec` is no tag.
+pub(crate) fn link_of(spec: &str) -> Option<PathBuf> {
+    parse_tag(spec).map(|(_, _, link)| link)
 }
 
 /// blkid reads the devices itself, so it also works without udev.

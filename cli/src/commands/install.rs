@@ -1,4 +1,5 @@
-//! `lunfs install`: installs the executable, its helper links, manual pages and shell completions.
+//! `lunfs install`: installs the executable, its helper links, the systemd generator, manual pages and shell
+//! completions.
 
 use std::fs;
 use std::io;
@@ -89,6 +90,10 @@ impl Layout {
         names.map(|name| self.written(&Path::new(LINKS_IN).join(name))).chain(is_free.then_some(dispatcher))
     }
 
+    fn generator(&self) -> PathBuf {
+        self.written(&self.prefix.join(mounts::fstab::GENERATOR))
+    }
+
     fn generated(&self) -> Vec<Generated> {
         let place = |file: Generated| Generated { path: self.written(&self.prefix.join(&file.path)), ..file };
         generated().into_iter().map(place).collect()
@@ -111,6 +116,11 @@ fn install(args: &Install) -> Result<()> {
         replace(&file.path, |new| fs::write(new, &file.content))?;
         println!("{}", file.path.display());
     }
+    replace(&layout.generator(), |new| {
+        fs::write(new, crate::systemd::script(&layout.program))?;
+        fs::set_permissions(new, fs::Permissions::from_mode(0o755))
+    })?;
+    println!("{}", layout.generator().display());
     Ok(())
 }
 
@@ -118,7 +128,7 @@ fn uninstall(args: &Install) -> Result<()> {
     let layout = Layout::new(args)?;
     let ours: Vec<PathBuf> = layout.links().filter(|link| is_ours(link, &layout).unwrap_or(false)).collect();
     let files = layout.generated().into_iter().map(|file| file.path);
-    for path in ours.into_iter().chain(files).chain([layout.written(&layout.program)]) {
+    for path in ours.into_iter().chain(files).chain([layout.generator(), layout.written(&layout.program)]) {
         match fs::remove_file(&path) {
             Ok(()) => println!("removed {}", path.display()),
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}

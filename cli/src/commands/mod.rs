@@ -160,6 +160,9 @@ pub(crate) fn main(arguments: Vec<OsString>) -> ExitCode {
     {
         return fuse_mount::daemon::proxy::run_as_proxy(rest).into();
     }
+    if let Some(status) = crate::systemd::run(&arguments) {
+        return status;
+    }
     if let Err(error) = ::csi::agent::escape::forward(arguments.get(1..).unwrap_or_default()) {
         eprintln!("lunfs: {error:#}");
         return ExitCode::FAILURE;

@@ -47,6 +47,14 @@ pub(crate) struct Umount {
 
 impl Run for Umount {
     fn run(self) -> anyhow::Result<ExitCode> {
+        if let Some(disk) = crate::systemd::missing_disk_of_own_unit() {
+            eprintln!(
+                "{NAME}: {} stays mounted and waits for its disk {}; to give that up, run umount instead of systemctl",
+                self.target.display(),
+                disk.display()
+            );
+            return Ok(status::FAILED.into());
+        }
         match umount(&self.target, UmountOptions { lazy: self.l, force: self.f }) {
             Ok(Unmounted::Elsewhere) => {
                 let target = self.target.display();

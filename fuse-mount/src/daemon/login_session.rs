@@ -2,7 +2,7 @@
 //! processes when they stop.
 
 use std::path::Path;
-use std::process::{Command, Stdio};
+use std::process::{Command, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
 
 use support::proc;
@@ -30,14 +30,14 @@ pub fn enter_own_scope() {
     }
     let pid = std::process::id().to_string();
     let unit = format!("lunfs-{pid}.scope");
-    let mut command = Command::new("busctl");
-    command.args(["--quiet", "call", "org.freedesktop.systemd1", "/org/freedesktop/systemd1"]);
-    command.args(["org.freedesktop.systemd1.Manager", "StartTransientUnit", "ssa(sv)a(sa(sv))", &unit, "fail", "4"]);
-    command.args(["Description", "s", "lunfs mount daemon", "Slice", "s", "system.slice"]);
-    command.args(["DefaultDependencies", "b", "false", "PIDs", "au", "1", &pid, "0"]);
-    let result = command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).status();
+    // By default, systemd stops a scope if the kernel kills one of its processes for memory, such as a service's.
+    // Versions that refuse the property do not.
+    let result = match start_scope(&unit, &pid, &[["OOMPolicy", "s", "continue"]]) {
+        Ok(status) if !status.success() => start_scope(&unit, &pid, &[]),
+        result => result,
+    };
     let started = Instant::now();
-    while result.as_ref().is_ok_and(std::process::ExitStatus::success) && started.elapsed() < MOVE_TIMEOUT {
+    while result.as_ref().is_ok_and(ExitStatus::success) && started.elapsed() < MOVE_TIMEOUT {
         if proc::text("self", "cgroup").is_ok_and(|groups| groups.contains(&unit)) {
             return;
         }
@@ -48,6 +48,17 @@ pub fn enter_own_scope() {
         busctl,
         "cannot move the daemon out of the login session or service that mounted the volume, so it may stop with that. Mount from fstab or with systemd-mount"
     );
+}
+
+/// Each of the further `properties` has a name, a D-Bus type and a value.
+fn start_scope(unit: &str, pid: &str, properties: &[[&str; 3]]) -> std::io::Result<ExitStatus> {
+    let mut command = Command::new("busctl");
+    command.args(["--quiet", "call", "org.freedesktop.systemd1", "/org/freedesktop/systemd1"]);
+    command.args(["org.freedesktop.systemd1.Manager", "StartTransientUnit", "ssa(sv)a(sa(sv))", unit, "fail"]);
+    command.arg((4 + properties.len()).to_string()).args(properties.concat());
+    command.args(["Description", "s", "lunfs mount daemon", "Slice", "s", "system.slice"]);
+    command.args(["DefaultDependencies", "b", "false", "PIDs", "au", "1", pid, "0"]);
+    command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).status()
 }
 
 fn must_leave() -> bool {

@@ -13,6 +13,8 @@ use std::time::{Duration, Instant};
 
 pub use node::admin::foreign;
 use node::admin::runtime;
+#[doc(hidden)]
+pub use node::linux::boot::{DISKS as BOOT_DISKS, NEW_DISKS};
 pub use node::linux::clock;
 use node::linux::{self, boot, progress};
 
@@ -23,7 +25,7 @@ use crate::guardian::machine::Backoff;
 use crate::guardian::successor;
 use crate::system::options::Options;
 pub use crate::system::registry;
-use crate::system::{leftover, target};
+use crate::system::{leftover, target, utab};
 
 mod activity;
 pub(crate) mod attach;
@@ -156,6 +158,9 @@ pub fn run_as_daemon(request: &MountRequest) -> u8 {
 /// restarts a machine while its storage path is still down.
 fn run_first(request: &MountRequest, reporter: &mut Reporter) -> Result<(), MountError> {
     progress::use_terminal();
+    if request.options.ignored.iter().any(|option| option == utab::NETDEV) {
+        boot::note_mount_from_fstab();
+    }
     let device = boot::is_recent()
         .then(|| MountPaths::resolve(request, DaemonRole::First))
         .transpose()?

@@ -1,10 +1,9 @@
 //! Checks that the volume's fstab lines make systemd wait for the network and for a slow takeover.
 
 use std::path::Path;
-use std::process::Command;
 
 use mounts::client::ResolvedSpec;
-use serde_json::Value;
+use mounts::fstab::{self, Line};
 
 use super::Finding;
 use crate::text::escape;
@@ -28,36 +27,29 @@ const UNITS: [(&[&str], f64); 9] = [
 
 /// Finds nothing if fstab does not list `device`.
 pub(super) fn check(device: &Path) -> Vec<Finding> {
-    let columns = ["--output", "SOURCE,TARGET,OPTIONS", "--types", "lunfs,fuse.lunfs"];
-    let Ok(listed) = Command::new("findmnt").args(["--fstab", "--json", "--list"]).args(columns).output() else {
-        return vec![Finding::skipped(CHECK, "findmnt cannot be run.")];
+    let Ok(lines) = fstab::lines() else { return vec![Finding::skipped(CHECK, "findmnt cannot be run.")] };
+    let is_ours = |line: &&Line| match ResolvedSpec::find(Path::new(&line.source)) {
+        Ok(ResolvedSpec::Mounted(daemon)) => daemon.device() == device,
+        Ok(ResolvedSpec::Device(path)) => path == device,
+        Err(_) => false,
     };
-    let listed: Value = serde_json::from_slice(&listed.stdout).unwrap_or_default();
-    let check_line = |line: &Value| {
-        let column = |name| line.get(name).and_then(Value::as_str);
-        let is_ours = match ResolvedSpec::find(Path::new(column("source")?)).ok()? {
-            ResolvedSpec::Mounted(daemon) => daemon.device() == device,
-            ResolvedSpec::Device(path) => path == device,
-        };
-        let target = column("target")?;
-        let options = column("options").unwrap_or_default();
-        is_ours.then(|| check_options(&escape(target.as_bytes()), options))
-    };
-    listed.get("filesystems").and_then(Value::as_array).into_iter().flatten().filter_map(check_line).flatten().collect()
+    lines.iter().filter(is_ours).flat_map(|line| check_line(line, fstab::has_generator())).collect()
 }
 
-fn check_options(target: &str, options: &str) -> Vec<Finding> {
-    let has = |wanted| options.split(',').any(|option| option == wanted);
-    if has("single") || has("lockproto=lock_nolock") {
+fn check_line(line: &Line, has_generator: bool) -> Vec<Finding> {
+    let target = escape(line.target.as_bytes());
+    if line.is_single() {
         return vec![Finding::ok(CHECK, format!("{target} is mounted in single-node mode, and waits for no peer."))];
     }
     let mut findings = Vec::new();
-    if !has("_netdev") {
+    if !line.has("_netdev") {
         let detail = format!("The line of {target} lacks _netdev, so the boot may mount it before the network is up.");
         findings.push(Finding::warning(CHECK, detail, "Add _netdev to its options, and run: systemctl daemon-reload"));
     }
     // systemd uses the last value, ignores an invalid one, and takes 0 for no limit.
-    let limit = match options.rsplit(',').find_map(|option| option.strip_prefix(TIMEOUT_OPTION)).and_then(seconds) {
+    let timeout = line.options.rsplit(',').find_map(|option| option.strip_prefix(TIMEOUT_OPTION));
+    let limit = match timeout.and_then(seconds) {
+        None if timeout.is_none() && has_generator => None,
         None => Some("90 s by default".to_owned()),
         Some(timeout) => (timeout > 0.0 && timeout < TIMEOUT_MIN_S).then(|| format!("{timeout} s")),
     };
@@ -100,16 +92,27 @@ mod tests {
     use super::super::Verdict;
     use super::*;
 
+    fn verdict_of(options: &str, has_generator: bool) -> Verdict {
+        let mut line = Line::default();
+        line.options = options.to_owned();
+        check_line(&line, has_generator)[0].verdict
+    }
+
+    #[test]
+    fn the_short_line_needs_the_generator() {
+        assert_eq!([true, false].map(|it| verdict_of("_netdev", it)), [Verdict::Ok, Verdict::Warning]);
+    }
+
     #[test]
     fn the_timeout_is_read_as_systemd_reads_it() {
-        let verdict = |span| check_options("/a", &format!("_netdev,{TIMEOUT_OPTION}{span}"))[0].verdict;
+        let verdict = |span| verdict_of(&format!("_netdev,{TIMEOUT_OPTION}{span}"), true);
         for span in ["870", "15min", "14m30s", "0.5h", "0", "infinity", "5,x-systemd.mount-timeout=1d"] {
             assert_eq!(verdict(span), Verdict::Ok, "{span}");
         }
         for span in ["869", "900ms", "9min", "", "long", "-900", "1.2.3h", "900ä", "1d,x-systemd.mount-timeout=5"] {
             assert_eq!(verdict(span), Verdict::Warning, "{span}");
         }
-        assert_eq!(check_options("/a", "single")[0].verdict, Verdict::Ok);
+        assert_eq!(verdict_of("single", false), Verdict::Ok);
     }
 
     #[test]

@@ -1,0 +1,96 @@
+//! Keeps a volume from fstab mounted under systemd, and its dependent units running.
+//!
+//! systemd stops a mount unit when its disk disappears, and only version 255 and later can be told not to. Programs
+//! would then write into the empty directory. Therefore:
+//! 1. The unmount helper refuses that stop. systemd has stopped the dependent units by then.
+//! 2. The disk's return starts a service of the [`generator`], which starts those units again. It also starts a mount
+//!    for which the boot has stopped waiting.
+
+mod generator;
+
+use std::ffi::OsString;
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+
+use anyhow::{Context, Result};
+use mounts::fstab::{self, Line};
+use support::proc;
+
+pub(crate) use self::generator::script;
+
+/// The arguments with which systemd runs this program. They are no interface for users.
+const GENERATE: &str = "--generate-units";
+const DISK_APPEARED: &str = "--disk-appeared";
+
+/// Does what systemd asks for. `None`: the `arguments` are those of a command.
+pub(crate) fn run(arguments: &[OsString]) -> Option<ExitCode> {
+    let result = match arguments {
+        [_, action, directory] if action == GENERATE => generator::run(directory.as_ref()),
+        [_, action, mount] if action == DISK_APPEARED => start_dependents(&format!("{}.mount", mount.display())),
+        _ => return None,
+    };
+    Some(result.inspect_err(|error| eprintln!("lunfs: {error:#}")).map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS))
+}
+
+/// The name that systemd gives the unit of a path, without its suffix.
+fn unit_stem(path: &Path) -> String {
+    let path: PathBuf = path.components().collect();
+    let path = path.strip_prefix("/").unwrap_or(&path).as_os_str().as_encoded_bytes();
+    let escape = |(index, byte): (usize, &u8)| match byte {
+        b'/' => "-".to_owned(),
+        b'.' if index > 0 => ".".to_owned(),
+        _ if byte.is_ascii_alphanumeric() || b":_".contains(byte) => char::from(*byte).to_string(),
+        _ => format!("\\x{byte:02x}"),
+    };
+    if path.is_empty() { "-".to_owned() } else { path.iter().enumerate().map(escape).collect() }
+}
+
+/// As in systemd, the unit of a mount point is named after its path without links.
+fn mount_stem(line: &Line) -> String {
+    // The mount point itself may be a mount that does not reply.
+    let target = Path::new(&line.target);
+    let parent = target.parent().and_then(|parent| parent.canonicalize().ok());
+    let path = parent.zip(target.file_name()).map_or_else(|| target.to_owned(), |(parent, name)| parent.join(name));
+    let mounts = mounts::mountinfo::read().unwrap_or_default();
+    let is_mounted = mounts.iter().any(|mount| mount.point == path);
+    unit_stem(&if is_mounted { path } else { path.canonicalize().unwrap_or(path) })
+}
+
+/// The disk of a shared volume that fstab mounts with this unit.
+fn disk_of(mount_unit: &str) -> Option<(Line, PathBuf)> {
+    let mut lines = fstab::lines().ok()?.into_iter().filter(|line| !line.is_single());
+    let line = lines.find(|line| format!("{}.mount", mount_stem(line)) == mount_unit)?;
+    line.disk().map(|disk| (line, disk))
+}
+
+fn start_dependents(mount_unit: &str) -> Result<()> {
+    let (line, disk) = disk_of(mount_unit).with_context(|| format!("fstab has no line for {mount_unit}"))?;
+    let device_unit = format!("{}.device", unit_stem(&disk));
+    service::start_interrupted_units(&device_unit, mount_unit, line.target.as_ref()).map_err(anyhow::Error::msg)
+}
+
+/// The missing disk, if this process is systemd's unmount of a volume without its disk, and not at shutdown.
+pub(crate) fn missing_disk_of_own_unit() -> Option<PathBuf> {
+    let groups = proc::text("self", "cgroup").ok()?;
+    let unit = groups.lines().filter_map(|line| line.rsplit('/').next()).find(|unit| unit.ends_with(".mount"))?;
+    let (_, disk) = disk_of(unit).filter(|(_, disk)| !disk.exists())?;
+    let state = std::process::Command::new("systemctl").arg("is-system-running").output().ok()?.stdout;
+    (!matches!(state.trim_ascii(), b"stopping" | b"")).then_some(disk)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn paths_are_escaped_as_systemd_escapes_them() {
+        for (path, stem) in [
+            ("/", "-"),
+            ("//srv/my data/", r"srv-my\x20data"),
+            ("/.a/b.c_d:e", r"\x2ea-b.c_d:e"),
+            (r"/dev/disk/by-label/ä\x20%", r"dev-disk-by\x2dlabel-\xc3\xa4\x5cx20\x25"),
+        ] {
+            assert_eq!(unit_stem(Path::new(path)), stem);
+        }
+    }
+}

@@ -1,0 +1,68 @@
+//! Lists the lunfs lines of fstab.
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use serde_json::Value;
+
+/// The path of the systemd generator below the prefix of an installation.
+pub const GENERATOR: &str = "lib/systemd/system-generators/lunfs";
+
+/// Whether systemd finds the generator.
+#[must_use]
+pub fn has_generator() -> bool {
+    ["/usr", "/usr/local"].iter().any(|prefix| Path::new(prefix).join(GENERATOR).exists())
+}
+
+/// One line of fstab.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Line {
+    /// A path, or a tag such as `LABEL=`.
+    pub source: String,
+    /// The mount point.
+    pub target: String,
+    /// Separated by commas.
+    pub options: String,
+}
+
+impl Line {
+    /// Whether the line has this option, with or without a value.
+    #[must_use]
+    pub fn has(&self, name: &str) -> bool {
+        self.options.split(',').any(|option| option == name || option.split_once('=').is_some_and(|it| it.0 == name))
+    }
+
+    /// Whether it mounts in single-node mode.
+    #[must_use]
+    pub fn is_single(&self) -> bool {
+        self.has("single") || self.has("lockproto=lock_nolock")
+    }
+
+    /// The path below /dev that exists while the disk is attached. `None` for an image file.
+    #[must_use]
+    pub fn disk(&self) -> Option<PathBuf> {
+        let path = crate::spec::link_of(&self.source).unwrap_or_else(|| self.source.clone().into());
+        path.starts_with("/dev").then_some(path)
+    }
+}
+
+/// The lines whose type is lunfs.
+///
+/// # Errors
+/// findmnt(8) cannot be run.
+pub fn lines() -> io::Result<Vec<Line>> {
+    let columns = ["--output", "SOURCE,TARGET,OPTIONS", "--types", "lunfs,fuse.lunfs"];
+    let listed = Command::new("findmnt").args(["--fstab", "--json", "--list"]).args(columns).output()?;
+    let listed: Value = serde_json::from_slice(&listed.stdout).unwrap_or_default();
+    let parse = |line: &Value| {
+        let column = |name| line.get(name).and_then(Value::as_str).map(str::to_owned);
+        Some(Line {
+            source: column("source")?,
+            target: column("target")?,
+            options: column("options").unwrap_or_default(),
+        })
+    };
+    Ok(listed.get("filesystems").and_then(Value::as_array).into_iter().flatten().filter_map(parse).collect())
+}
