@@ -221,6 +221,18 @@ def path_outage(it):
 
 
 @incident
+def lost_volume(it):
+    """The path to the last volume fails until a peer has taken that volume over. The machine keeps its power."""
+    it.expect(Harm.CRASHED if it.is_alone and it.site.extra_disks else Harm.DEAD, f"{PEER}|lease|the disk")
+    peer = next(machine for machine in it.site.machines if machine is not it.machine)
+    it.machine.disks[-1].set_fault(it.machine.number, "fail")
+    status = f"lunfs status {list(peer.volumes)[-1]}"
+    is_taken_over = within(100, lambda: re.search(rf"{it.machine} .*offline", peer.run(status, 15)[1]), 2)
+    it.machine.disks[-1].set_fault(it.machine.number, it.machine.disk_fault)
+    assert is_taken_over or not it.is_alone, peer.run(status, 15)[1]
+
+
+@incident
 def disk_outage(it):
     without_disk(it, it.site.machines)
 

@@ -1,6 +1,7 @@
-"""A site: machines on one switch and one disk, with a power switch for the fence agent."""
+"""A site: machines on one switch and the same disks, with a power switch for the fence agent."""
 
 import time
+from collections.abc import Sequence
 from pathlib import Path
 
 from disk import Disk
@@ -17,16 +18,17 @@ off | on) : >"$plug/turn-$action"; while [ -e "$plug/turn-$action" ]; do sleep 0
 status) [ -e "$plug/is-on" ] || exit 2 ;;
 esac
 """
-MOUNT_COMMAND = "lunfs mount -o services /dev/sdb $M"
+MOUNT_COMMAND = "lunfs mount -o services $DISK $M"
 
 
 class Site:
-    def __init__(self, work: Path, count: int, disk: Disk, journal_mib: int) -> None:
+    def __init__(self, work: Path, count: int, disk: Disk, journal_mib: int, extra_disks: Sequence[Disk] = ()) -> None:
         sh("mountpoint -q /sys/fs/fuse/connections || mount -t fusectl none /sys/fs/fuse/connections")
         # A machine that loses power would leave its control groups behind.
         sh("mount -t tmpfs -o ro none /sys/fs/cgroup")
         sh("ip link add switch address 02:00:00:00:00:09 up type bridge && ip address add 192.0.2.9/24 dev switch")
-        self.work, self.machines = work, [Machine(number, work, disk) for number in range(1, count + 1)]
+        self.work, self.extra_disks = work, list(extra_disks)
+        self.machines = [Machine(number, work, disk, self.extra_disks) for number in range(1, count + 1)]
         self.disk, self.journal_mib = disk, journal_mib
         self.programs, self.fenced, self.has_agent = [], [], False
 
@@ -37,10 +39,15 @@ class Site:
             (self.work / name).chmod(0o700)
         for machine in self.machines:
             machine.power_on(uptime=9000)
-            machine.must(f"ip address add {machine.ip}/24 dev eth0 && {MOUNT_COMMAND}")
+            machine.must(f"ip address add {machine.ip}/24 dev eth0")
             if has_agent:
-                machine.must(f"lunfs fence set $M agent={self.work}/agent.toml")
                 background(self.obey_agent, machine)
+        # Another machine is the first on each volume, so their slots differ.
+        for first, (mount, disk) in enumerate(self.machines[0].volumes.items()):
+            for machine in self.machines[first:] + self.machines[:first]:
+                machine.must(f"M={mount} DISK={disk}; {MOUNT_COMMAND}")
+                if has_agent:
+                    machine.must(f"lunfs fence set {mount} agent={self.work}/agent.toml")
 
     def add_service(self, name: str, address: str, arguments: str) -> None:
         nodes = ",".join(map(str, self.machines))
@@ -61,6 +68,9 @@ class Site:
             machine.must("mkdir -p $M/$N/moved && cd $M/$N && touch careful && fallocate -l 2M mapper && lunfs sync $M")
             self.programs += [Logger(machine), Program(machine, "shell", "env -C $M/html sleep infinity")]
             self.programs += [Job(machine, kind) for kind in ("mover", "sqlite", "careful", "mapper", "sharer")]
+            for mount in list(machine.volumes)[1:]:
+                machine.must(f"touch {mount}/$N && lunfs sync {mount}")
+            self.programs += [Job(machine, "archiver")] if self.extra_disks else []
         for program in self.programs:
             program.start()
         assert within(30, lambda: all(each.works(0) for each in self.programs)), "the programs do not start"
@@ -81,7 +91,7 @@ class Site:
             time.sleep(max(disk_after - network_after, 0))
 
     def mount(self, machine):
-        status, text = machine.run(MOUNT_COMMAND, 900)
+        status, text = machine.run(machine.on_volumes(MOUNT_COMMAND), 900)
         if status != 0:
             return say(f"{machine} has not mounted: {text.splitlines()[-1:]}")
         for program in self.programs_on(machine):
@@ -102,7 +112,7 @@ class Site:
     def unmount(self, machine):
         for program in self.programs_on(machine):
             program.stop()
-        return machine.run("lunfs umount $M", 90)
+        return machine.run(machine.on_volumes("lunfs umount $M"), 90)
 
     def power_off(self) -> None:
         for machine in self.machines:

@@ -8,7 +8,7 @@ from plan import Plan, parse_plan
 from shell import HERE
 
 # The options that the page states.
-OPTIONS = {"seed": 1, "machines": 3, "fencing": "agent", "seconds": 20}
+OPTIONS = {"seed": 1, "machines": 3, "volumes": 1, "fencing": "agent", "seconds": 20}
 
 
 def rows() -> dict[str, str]:

@@ -87,6 +87,19 @@ def careful(name, number):
     return "synced"
 
 
+def archives():
+    return [Path(mount, NODE) for mount in glob.glob(f"{MOUNT}[1-9]")]
+
+
+def archiver(name, number):
+    """Appends to its file on each further volume."""
+    if number % 4:
+        return "idle"
+    for archive in archives():
+        append(archive, name)
+    return "synced"
+
+
 def committer(name, _):
     """Appends to its log in each step."""
     append(OWN / "committer", name)
@@ -131,6 +144,8 @@ def results(kind):
         logged = collections.Counter((SPOOL / "log").read_text().replace("\0", " ").split())
         assert max(logged.values(), default=1) == 1, f"logged twice: {logged.most_common(1)}"
         return [name for name in os.listdir(SPOOL / "new") if name in logged]
+    if kind == "archiver":
+        return set.intersection(*(set(archive.read_text().replace("\0", " ").split()) for archive in archives()))
     if kind == "sqlite":
         return [name for name, in connection().execute("select name from t")]
     return (OWN / kind).read_text().replace("\0", " ").split()

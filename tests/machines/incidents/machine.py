@@ -23,13 +23,14 @@ hostname $N; ip link set lo up
 mount -t tmpfs -o mode=755,size=8M run /run; mkdir -p $M /run/dev /run/systemd/journal
 mount --bind $D/machine-id /etc/machine-id; mount --bind $D/boot-id /proc/sys/kernel/random/boot_id
 mount -t tmpfs -o mode=755 dev /run/dev; cp -a /dev/{null,zero,full,tty,random,urandom,fuse} /run/dev
-cp -a $0 /run/dev/sdb; ln -s /proc/self/fd /run/dev/fd; mkdir /run/dev/shm; mount --move /run/dev /dev
+cp -a $0 /run/dev/sdb; for i in $(seq $#); do cp -a ${!i} /run/dev/extra$i; mkdir $M$i; done
+ln -s /proc/self/fd /run/dev/fd; mkdir /run/dev/shm; mount --move /run/dev /dev
 echo; sleep infinity & wait
 """
 
 
 class Machine:
-    def __init__(self, number: int, work: Path, disk: Disk) -> None:
+    def __init__(self, number: int, work: Path, disk: Disk, extra_disks: list[Disk]) -> None:
         self.name, self.number, self.work, self.dir = f"n{number}", number, work, work / f"n{number}"
         self.ip, self.is_up, self.is_paused, self.init = f"192.0.2.{number}", False, False, 0
         self.power, self.commands = threading.RLock(), set()
@@ -38,7 +39,10 @@ class Machine:
         self.env = {**os.environ, "M": MOUNT, "N": self.name, "D": self.dir, "LUNFS_FENCE_DIR": self.dir / "fence"}
         (self.dir / "fence").mkdir(parents=True)
         (self.dir / "machine-id").write_text(uuid.uuid4().hex + "\n")
-        self.disk, self.device = disk, disk.attach(number)
+        self.disks = [disk, *extra_disks]
+        self.devices = [each.attach(number) for each in self.disks]
+        # The mount point and the device of each volume.
+        self.volumes = {MOUNT: "/dev/sdb"} | {f"{MOUNT}{i}": f"/dev/extra{i}" for i in range(1, len(self.disks))}
 
     def __repr__(self):
         return self.name
@@ -52,7 +56,7 @@ class Machine:
             (self.dir / "boot-id").write_text(f"{uuid.uuid4()}\n")
             offset = uptime - int(time.clock_gettime(time.CLOCK_BOOTTIME))
             unshare = ["setsid", "unshare", "-mnupfT", "--mount-proc", f"--boottime={offset}"]
-            unshare += ["bash", "-ec", BOOT, self.device]
+            unshare += ["bash", "-ec", BOOT, *self.devices]
             self.outer = subprocess.Popen(unshare, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, env=self.env)
             assert (said := self.outer.stdout.readline()) == b"\n", said
             self.init = int(sh(f"pgrep -P {self.outer.pid}"))
@@ -76,10 +80,12 @@ class Machine:
             self.is_up = self.is_paused = False
             sh(f"ip link delete {self.name}")
             # The requests that hang are lost.
-            self.disk.set_fault(self.number, "fail")
-            major, minor = map(int, (self.device_number() or "0:0").split(":"))
-            with contextlib.suppress(OSError):
-                Path(f"/sys/fs/fuse/connections/{major << 20 | minor}/abort").write_text("1")
+            for disk in self.disks:
+                disk.set_fault(self.number, "fail")
+            for mount in self.volumes:
+                major, minor = map(int, (self.device_number(mount) or "0:0").split(":"))
+                with contextlib.suppress(OSError):
+                    Path(f"/sys/fs/fuse/connections/{major << 20 | minor}/abort").write_text("1")
             os.kill(self.init, signal.SIGKILL)
             assert within(30, lambda: self.wake_commands() or self.outer.poll() is not None, 0.05), "it stays on"
             (self.dir / "is-on").unlink()
@@ -109,7 +115,8 @@ class Machine:
 
     def set_disk(self, fault):
         self.disk_fault = fault
-        self.disk.set_fault(self.number, fault)
+        for disk in self.disks:
+            disk.set_fault(self.number, fault)
 
     def log(self, journal):
         with open(self.work / "journal", "a", buffering=1) as file:
@@ -136,9 +143,14 @@ class Machine:
         assert status == 0, f"{self}: {command}: status {status}: {text}"
         return text
 
-    def device_number(self):
+    def on_volumes(self, command: str) -> str:
+        """A shell command that runs `command` for all volumes at once, as systemd would, with their $M and $DISK."""
+        start = "".join(f"(M={mount} DISK={disk}; {command}) & all+=($!); " for mount, disk in self.volumes.items())
+        return start + "failed=0; for each in ${all[@]}; do wait $each || failed=1; done; exit $failed"
+
+    def device_number(self, mount=MOUNT):
         mounts = read(f"/proc/{self.init}/mountinfo").splitlines()
-        return next((line.split()[2] for line in mounts if f" {MOUNT} " in line), None)
+        return next((line.split()[2] for line in mounts if f" {mount} " in line), None)
 
     def daemon(self):
         """Its PID within the machine."""

@@ -30,6 +30,7 @@ def parse():
     disks = "; ".join(f"{name}: {model}" for name, model in MODELS.items())
     parser.add_argument("--seed", type=int, default=random.randrange(1 << 32))
     parser.add_argument("--machines", type=int, choices=[2, 3, 5], help="default: from the seed")
+    parser.add_argument("--volumes", type=int, choices=[1, 2, 3], help="default: from the seed")
     parser.add_argument("--fencing", choices=["agent", "none"], help="default: from the seed")
     parser.add_argument("--disk", choices=MODELS, default="slow", help=f"{disks}; default: slow")
     parser.add_argument("--journal", type=int, choices=[128, 512], default=128, help="in MiB; default: 128")
@@ -72,7 +73,7 @@ def run_incidents(site, chance, options):
             break
         # Old records must not explain the next incident.
         for machine in site.machines:
-            machine.must("lunfs clear $M")
+            machine.must(machine.on_volumes("lunfs clear $M"))
         site.machines[0].must("lunfs service enable $M db && lunfs service enable $M web")
         time.sleep(chance.random())
     if options.figures:
@@ -84,19 +85,25 @@ def run(work, options):
     chance = random.Random(options.seed)
     count, fencing = chance.choice([2, 3, 5]), chance.choice(["agent", "none"])
     count, fencing = options.machines or count, options.fencing or fencing
-    layout = f"--disk {options.disk} --journal {options.journal} --files {options.files}"
+    volumes = options.volumes or random.Random(f"volumes {options.seed}").randint(1, 3)
+    layout = f"--volumes {volumes} --disk {options.disk} --journal {options.journal} --files {options.files}"
     say(f"--seed {options.seed} --machines {count} --fencing {fencing} {layout}")
     image, journals = work / "volume", count + 1
     mib = journals * options.journal + 2 * tree_mib(options.files) + FREE_MIB
     make_image(image, mib, journals, options.journal, options.files)
-    site = Site(work, count, Disk(image, MODELS[options.disk]), options.journal)
+    images = [image, *(work / f"extra{number}/volume" for number in range(1, volumes))]
+    for extra in images[1:]:
+        sh(f"mkdir {extra.parent} && lunfs mkfs -q -j {journals} -J 8 {extra} 256M")
+    disk, *extra_disks = (Disk(each, MODELS[options.disk]) for each in images)
+    site = Site(work, count, disk, options.journal, extra_disks)
     try:
         site.start(fencing == "agent")
         if not (RECIPES[options.recipe](site) if options.recipe else run_incidents(site, chance, options)):
             return False
         for machine in reversed(site.machines):
             assert (result := site.unmount(machine))[0] == 0, result
-        sh(f"lunfs fsck -n {image} >{work}/fsck || {{ cat {work}/fsck >&2; false; }}")
+        for each in images:
+            sh(f"lunfs fsck -n {each} >{work}/fsck || {{ cat {work}/fsck >&2; false; }}")
         return True
     finally:
         site.power_off()

@@ -12,7 +12,7 @@ from workload import SMALL_CALL_S, Job, lost_steps
 RULES = {
     1: "nothing synced is lost, and nothing runs twice",
     2: "a node whose daemon and disk kept working loses no acknowledged change",
-    3: "a healthy machine is not evicted or powered off, and its programs get no error",
+    3: "a healthy machine is not evicted or powered off, its programs get no error, and none is powered off twice",
     4: "everything works again 60 s after the cause is gone",
     5: "status names the cause while programs wait or fail",
     6: f"without an incident, no small call of a bystander takes more than {SMALL_CALL_S} s",
@@ -24,6 +24,12 @@ HEALING_S = 60
 QUIET_S = 10
 # What programs may fail or wait for when the first cause is gone.
 AFTERMATH = "processes to restart|It is waiting for the (disk: reading the journals|journal replay)"
+
+
+def status_of(machine, seconds=15):
+    """The reports of the volumes that are not healthy."""
+    reports = (machine.run(f"lunfs status {mount}", seconds)[1] for mount in machine.volumes)
+    return "\n".join(report for report in reports if ": HEALTHY" not in report)
 
 
 class Round:
@@ -81,7 +87,7 @@ class Round:
             watcher.join()
         self.check_bystanders(began, daemons)
         for machine in [] if is_healed else site.machines:
-            machine.run("lunfs clear $M", 10)
+            machine.run(machine.on_volumes("lunfs clear $M"), 10)
         self.check_data()
         if self.bulk and is_healed:
             self.check_bulk_job(was_synced)
@@ -103,12 +109,12 @@ class Round:
             if machine.is_paused or not symptoms:
                 unexplained = 0
                 continue
-            status = machine.run("lunfs status $M", 15)[1]
+            status = status_of(machine)
             if "programs wait for a lock" in status:
                 # Its remedy leads to the holder.
-                status += "".join(it.run("lunfs status $M | grep -v HEALTHY", 5)[1] for it in self.site.machines)
+                status += "".join(status_of(it, 5) for it in self.site.machines)
             causes = "|".join([AFTERMATH, *(incident.cause for incident in self.incidents)])
-            is_explained = ": HEALTHY" not in status and re.search(causes, " ".join(status.split()))
+            is_explained = re.search(causes, " ".join(status.split()))
             # The cause may have ended a moment ago.
             unexplained = 0 if is_explained else unexplained + 1
             if unexplained == 5:
@@ -124,15 +130,15 @@ class Round:
             if not wrong:
                 since, passed = time.time(), passed + 1
             elif time.time() > ended + HEALING_S:
-                reports = "\n".join(f"{it}: {it.run('lunfs status $M', 15)[1]}" for it in self.site.machines)
+                reports = "\n".join(f"{it}: {status_of(it)}" for it in self.site.machines)
                 self.violate(4, f"not working: {wrong}\n{reports}")
                 return False
         return True
 
     def problems_of(self, machine, since):
-        if not machine.is_up or not machine.device_number():
+        if not machine.is_up or not all(map(machine.device_number, machine.volumes)):
             return [f"the mount on {machine}"]
-        status = machine.run("lunfs status $M", 15)[1]
+        status = " ".join(machine.run(f"lunfs status {mount}", 15)[1] for mount in machine.volumes)
         if machine.run("dd if=/dev/zero of=$M/$N/probe-$RANDOM count=1 conv=fsync", 3)[0] != 0:
             return [f"a new program on {machine}"]
         listed = re.findall(rf"{machine} +process to restart .*PID (\d+)", status)
@@ -167,6 +173,8 @@ class Round:
         for machine in self.site.machines:
             if machine in self.site.fenced and self.harm(machine) < Harm.DEAD:
                 self.violate(3, f"{machine} was powered off")
+            elif self.site.fenced.count(machine) > sum(it.harm.get(machine) == Harm.DEAD for it in self.incidents):
+                self.violate(3, f"{machine} was powered off {self.site.fenced.count(machine)} times")
             elif self.harm(machine) == Harm.NONE and daemons[machine] != (machine.init, machine.daemon()):
                 self.violate(3, f"{machine} was evicted")
         for job in (job for job in self.jobs if self.harm(job.machine) < Harm.DISTURBED):

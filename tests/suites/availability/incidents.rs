@@ -23,20 +23,20 @@ fn site(arguments: &str) {
 #[test]
 fn two_machines_with_an_agent() {
     let incidents = "hang@2+path-outage@2 unpack:50,cable crash@2 freeze@2 chmod,power-loss full-run@2";
-    site(&format!("{IN_CI} --machines 2 --fencing agent {incidents}"));
+    site(&format!("{IN_CI} --machines 2 --volumes 2 --fencing agent {incidents}"));
 }
 
 #[test]
 fn three_machines_without_fencing() {
     let incidents = "switch-restart pause@3 chmod:50,restart full-volume power-cut";
-    site(&format!("{IN_CI} --machines 3 --fencing none {incidents}"));
+    site(&format!("{IN_CI} --machines 3 --volumes 1 --fencing none {incidents}"));
 }
 
 #[test]
 fn bulk_jobs_delay_neither_small_calls_nor_a_takeover() {
     let plans = "chmod unpack remove chmod,power-loss chmod:80,cable";
     site(&format!(
-        "--seed {} --machines 3 --fencing agent --seconds 20 --files 36000 {plans}",
+        "--seed {} --machines 3 --volumes 1 --fencing agent --seconds 20 --files 36000 {plans}",
         test_kit::seeds::first()
     ));
 }
@@ -52,6 +52,6 @@ fn drawn_from_a_seed() {
 fn the_recipes_of_the_manual_survive_moves_a_crash_and_a_power_loss() {
     need::tools(&["ganesha.nfsd", "podman", "crun", "busybox"]);
     for recipe in ["nfs", "container"] {
-        site(&format!("--machines 2 --fencing agent --files 500 --recipe {recipe}"));
+        site(&format!("--machines 2 --volumes 1 --fencing agent --files 500 --recipe {recipe}"));
     }
 }
