@@ -47,6 +47,10 @@ class Hardware:
     # Only for a guest without peers.
     counted_time: bool = False
     qemu_arguments: Sequence[str] = ()
+    # The guest boots this image with systemd, instead of that of the platform.
+    systemd_root: Path | None = None
+    # The changes of its root filesystem outlast the boot.
+    keeps_root: bool = False
 
 
 class Guest:
@@ -149,6 +153,10 @@ class Guest:
         if platform.host_root:
             identity += " HOST_ROOT=1"
             shares.append(("root", Path("/"), ",readonly=on"))
+        if hardware.systemd_root:
+            identity += " SYSTEMD=1 net.ifnames=0 systemd.show_status=0"
+        root = qemu.escape(hardware.systemd_root or platform.root)
+        snapshot = "off" if hardware.keeps_root else "on"
         cpu, clock = qemu.accelerator(platform.kernel), qemu.clock_options()
         if hardware.counted_time and cpu == qemu.EMULATION:
             cpu, clock = (*cpu, *qemu.COUNTED_TIME), qemu.COUNTED_TIME_OPTIONS
@@ -162,7 +170,7 @@ class Guest:
             "-device", "virtio-serial-pci,max_ports=2", "-device", "virtserialport,chardev=agent",
             "-netdev", f"dgram,id=switch,local.type=fd,local.str={link}",
             "-device", f"virtio-net-pci,netdev=switch,romfile=,mac={network.mac(self.number)}",
-            "-drive", f"if=none,id=root,format=raw,snapshot=on,cache=unsafe,file={qemu.escape(platform.root)}",
+            "-drive", f"if=none,id=root,format=raw,snapshot={snapshot},cache=unsafe,file={root}",
             "-device", "virtio-blk-pci,drive=root",
         ]
         for tag, path, access in shares:

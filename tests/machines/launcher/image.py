@@ -1,4 +1,4 @@
-"""The root filesystem of the guests: Debian without an init system, a kernel or lunfs."""
+"""The root filesystem of the guests: Debian without a kernel or lunfs, and usually without an init system."""
 
 import shutil
 from pathlib import Path
@@ -9,6 +9,9 @@ PACKAGES = (
     "acl", "apache2", "attr", "busybox", "corosync", "curl", "dlm-controld", "dmsetup", "e2fsprogs", "fdisk",
     "fence-agents", "fuse3", "gfs2-utils", "ipmitool", "iproute2", "kmod", "lvm2", "multipath-tools", "open-iscsi",
     "procps", "python3", "python3-lmdb", "python3-requests", "sg3-utils", "sqlite3", "strace", "tgt", "udev",
+)
+SYSTEMD_PACKAGES = (
+    "apache2", "busybox", "curl", "dbus", "iproute2", "kmod", "procps", "python3", "systemd-sysv", "udev",
 )
 OPTIONS = (
     "--variant=apt",
@@ -23,6 +26,12 @@ def root_image() -> Path:
     return cache.entry("root", (host.suite(), PACKAGES, OPTIONS), lambda path: build(path, PACKAGES)) / "root.img"
 
 
+def systemd_image(suite: str) -> Path:
+    """An ext4 image of this Debian release with systemd."""
+    recipe = (suite, SYSTEMD_PACKAGES, OPTIONS)
+    return cache.entry("systemd", recipe, lambda path: build(path, SYSTEMD_PACKAGES, suite)) / "root.img"
+
+
 def empty_image(directory: Path) -> Path:
     """An empty, sparse ext4 image, for guests that use the files of the host."""
     path = directory / "empty.img"
@@ -31,11 +40,11 @@ def empty_image(directory: Path) -> Path:
     return path
 
 
-def build(directory: Path, packages: tuple[str, ...]) -> None:
+def build(directory: Path, packages: tuple[str, ...], suite: str = "") -> None:
     """Makes `directory`/root.img."""
     archive, tree = directory / "root.tar", directory / "tree"
     # Through an archive: mmdebstrap then removes its own mounts and temporary tree, also after a failure.
-    host.run("mmdebstrap", *OPTIONS, f"--include={','.join(packages)}", host.suite(), archive, host.mirror())
+    host.run("mmdebstrap", *OPTIONS, f"--include={','.join(packages)}", suite or host.suite(), archive, host.mirror())
     tree.mkdir()
     host.run("tar", "--extract", "--numeric-owner", "--exclude=./dev/*", "--file", archive, "--directory", tree)
     host.run("mkfs.ext4", "-q", "-O", "^has_journal,^metadata_csum", "-d", tree, directory / "root.img", "2G")

@@ -1,0 +1,47 @@
+"""Under systemd, no service takes the mount with it, and a disk that is later than the boot's timeout is mounted."""
+
+from launcher import Guest, Lab, host, wait_until
+
+from ._systemd import WRITER, acknowledged, attach_disks, make_guests, remove_disks
+
+SET_UP = f"""
+echo 'LABEL=mydata /mydata lunfs _netdev,x-systemd.device-timeout=5 0 2' >> /etc/fstab
+echo 'LABEL=media /media lunfs _netdev,nofail,x-systemd.device-timeout=5 0 0' >> /etc/fstab
+mkdir /manual
+{WRITER}
+"""
+
+
+def check_fstab(lab: Lab, node: Guest) -> None:
+    node.attempt("systemctl is-system-running --wait")
+    lab.check(not node.run("ls /mydata; pgrep writer || :"), "the boot has given up, and the writer has not started")
+    attach_disks(node)
+    wait_until("the writer starts", lambda: acknowledged(node), 120)
+    lab.check(True, "the late disks are mounted, and the writer starts")
+    node.run("systemctl stop writer media.mount")
+    remove_disks(node)
+    wait_until("the mount has refused to stop", lambda: "stays mounted" in node.log())
+    attach_disks(node)
+    wait_until("the volume works", lambda: node.attempt("touch /mydata/file").status == 0, 120)
+    wait_until("nothing is left to start", lambda: not node.run("systemctl list-units --no-legend 'lunfs-disk@*'"))
+    states = node.attempt("systemctl is-active writer media.mount").stdout.split()
+    lab.check(states == ["inactive", "inactive"], "the disk's return leaves alone what the operator has stopped")
+
+
+def check_services(lab: Lab, node: Guest) -> None:
+    node.run("mount -t lunfs -o services LABEL=media /manual; systemctl start systemd-networkd")
+    for unit in "manual.mount", "mydata.mount", "systemd-networkd", "system.slice", "sysinit.target":
+        refusal = node.attempt(f"lunfs service add /manual wrong --unit={unit}")
+        lab.check(refusal.status != 0 and "never starts or stops" in refusal.stderr, refusal.stderr.strip())
+    node.run("lunfs service add /manual hog -- sh -c 'until rm /run/leak; do sleep 1; done; exec tail /dev/zero'")
+    node.run("touch /run/leak")
+    wait_until("the kernel kills the service", lambda: "Killed process" in node.log(), 180)
+    wait_until("the service runs again", lambda: node.attempt("pgrep -f '^sh -c until rm'").status == 0, 120)
+    lab.check(node.attempt("mountpoint /manual").status == 0, "a service without memory leaves the volume mounted")
+
+
+def run(lab: Lab) -> None:
+    [node] = make_guests(lab, host.suite(), 1, SET_UP)
+    node.boot()
+    check_fstab(lab, node)
+    check_services(lab, node)
