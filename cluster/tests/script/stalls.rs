@@ -203,7 +203,8 @@ pub fn with_successor() -> (Script, NodeId) {
 }
 
 fn with_successor_of(fences: Fences) -> (Script, NodeId) {
-    let mut script = cluster(2, |number| config(number, fences));
+    // The machine of node 1 comes first, so it is the first to fence.
+    let mut script = cluster(2, |number| config(1 - number, fences));
     let predecessor = member(&script, 1);
     script.nodes[1].is_stopped = true;
     script.run_until("it is evicted", |script| is_victim(script, 0, predecessor));
