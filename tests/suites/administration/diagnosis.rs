@@ -295,20 +295,27 @@ fn doctor_passes_a_healthy_mount_and_refuses_other_files() {
 fn doctor_warns_of_an_fstab_line_that_would_not_survive_a_slow_takeover() {
     let machines = Machines::new("doctor-fstab", 1);
     let (image, fstab) = (machines.volume.image(), machines.scratch.path("fstab"));
-    let doctor = |options: &str| {
+    // The host's own installation is hidden.
+    const INSTALL: &str = r#"mount -t tmpfs lib /usr/local/lib
+        generators=lib/systemd/system-generators
+        [ ! -d /usr/$generators ] || mount -t tmpfs lib /usr/$generators
+        ! $0 || install -D /dev/null /usr/local/$generators/lunfs
+        exec "$@""#;
+    let doctor = |options: &str, has_generator: bool| {
         let lines = format!("/dev/null /other lunfs rw 0 0\n{} /my\\040data lunfs {options} 0 2\n", image.display());
         std::fs::write(&fstab, lines).unwrap();
-        let mut command = Command::new(need::lunfs());
+        let mut command = Command::new("unshare");
+        command.args(["--mount", "sh", "-ec", INSTALL, &has_generator.to_string()]).arg(need::lunfs());
         command.args(["doctor", "--json"]).arg(image).env("LIBMOUNT_FSTAB", &fstab);
         let outcome = lunfs_tests::command::finish(command);
         Report::new(outcome.status, &outcome.stdout)
     };
-    doctor("_netdev").assert_has("warning", "fstab", &["/my data", "90 s"]);
-    doctor("x-systemd.mount-timeout=15min").assert_has("warning", "fstab", &["_netdev"]);
+    doctor("_netdev", false).assert_has("warning", "fstab", &["/my data", "90 s"]);
+    doctor("x-systemd.mount-timeout=15min", true).assert_has("warning", "fstab", &["_netdev"]);
 
     let manual = include_str!("../../../docs/manual/administration.md");
     let line = manual.lines().find(|line| line.starts_with("LABEL=mydata /mydata lunfs ")).unwrap();
-    let report = doctor(line.split(' ').nth(3).unwrap());
+    let report = doctor(line.split(' ').nth(3).unwrap(), true);
     report.assert_has("ok", "fstab", &["/my data"]);
     assert_eq!(report.find("warning", "fstab", &[]), None);
 }

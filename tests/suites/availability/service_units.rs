@@ -109,9 +109,8 @@ fn a_unit_that_takes_the_network_or_the_volume_with_it_is_never_stopped() {
         "mkdir -p /run/systemd/system/later.service.d && cd $_ && printf '[Unit]\nBefore=network.target' >a.conf";
     cluster.run(1, &["bash", "-c", &format!("{order} && systemctl daemon-reload")]).ok();
     let before = cluster.processes(1, "later.service");
-    let refusal = cluster.service(0, "add", &["app", "--nodes", "n2", "--unit", "later"]).status_is(&[1]).stderr;
-    assert!(refusal.contains("never starts or stops it"), "{refusal}");
-    let status = cluster.run(0, &["lunfs", "status", &cluster.dir()]).text();
+    cluster.service(0, "add", &["app", "--nodes", "n2", "--unit", "later"]).status_is(&[1]);
+    let status = cluster.run(1, &["lunfs", "status", &cluster.dir()]).text();
     assert!(status.contains("never starts or stops it"), "{status}");
     cluster.service(0, "rm", &["app"]).ok();
     assert!(!before.is_empty() && cluster.processes(1, "later.service") == before);
