@@ -31,6 +31,7 @@ use crate::clock::monotonic_micros;
 /// A search ends at this number of units, and a unit with that many members is refused.
 const MEMBERS_MAX: usize = 128;
 const STATE_POLL: Duration = Duration::from_millis(50);
+const KILL_PAUSE_MAX: Duration = Duration::from_secs(1);
 const WARN_EVERY: Duration = Duration::from_secs(60);
 /// Units of other types have no process of the service, and a mount unit may contain a daemon.
 const KILLED_TYPES: [&str; 3] = [".service", ".socket", ".scope"];
@@ -227,13 +228,23 @@ impl Unit {
     pub(crate) fn kill(&mut self) {
         let mut stopping_since = None;
         let mut warned = Instant::now();
+        let mut needs_job = true;
+        // systemd runs its jobs only while it is idle, and this thread has a higher priority. Requests without enough
+        // of a pause between them keep a slow host from ever completing a stop job.
+        let mut pause = STATE_POLL;
         loop {
             // Until systemd has the stop jobs it may carry out a pending start, and afterwards it runs ExecStop=.
             let known = self.clone();
-            known.kill_processes();
-            let wait = &mut |time| sleep(time).map(|()| _ = known.kill_processes());
-            if stopping_since.is_none() {
-                let Ok(_) = self.systemctl.call(&["stop", "--no-block"], &self.members, wait);
+            let kill = || {
+                let began = Instant::now();
+                known.kill_processes();
+                began.elapsed()
+            };
+            let mut took = kill();
+            let wait = &mut |time: Duration| sleep(time.max(took * 4).min(KILL_PAUSE_MAX)).map(|()| took = kill());
+            if needs_job {
+                let Ok(reply) = self.systemctl.call(&["stop", "--no-block"], &self.members, wait);
+                needs_job = reply.is_err();
             }
             let Ok(members) = self.survey(wait);
             self.kill_processes();
@@ -243,6 +254,7 @@ impl Unit {
             }
             if !are_all(|member| member.is_stopped() || member.is_stopping()) {
                 stopping_since = None;
+                pause = KILL_PAUSE_MAX.min(pause + pause / 2);
                 // The stop job of a member must not wait for another unit.
                 let unordered = ["stop", "--no-block", "--job-mode=ignore-dependencies"];
                 let Ok(_) = self.systemctl.call(&unordered, &self.members, wait);
@@ -258,7 +270,10 @@ impl Unit {
                     "cannot confirm that the unit has stopped; this node keeps the service's lock. See 'systemctl status'"
                 );
             }
-            let Ok(()) = wait(STATE_POLL);
+            let paused = Instant::now();
+            while paused.elapsed() < pause {
+                let Ok(()) = wait(STATE_POLL);
+            }
         }
     }
 
