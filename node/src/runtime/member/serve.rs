@@ -1,12 +1,14 @@
 //! Carries out the membership engine's requests for the disk, the network and fencing.
 
-use std::time::Duration;
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
 
 use cluster::area::layout::SECTOR_BYTES;
 use cluster::engine::io as membership;
 use cluster::engine::steady::SteadyRead;
 use cluster::fence::Target;
 use futures_util::future::join_all;
+use parking_lot::Mutex;
 
 use super::{Member, State};
 use crate::engine::io::{Input, Output};
@@ -14,6 +16,17 @@ use crate::runtime::platform::Duty;
 
 /// The interval between checks of a process that has not exited yet.
 const EXIT_POLL: Duration = Duration::from_secs(1);
+const FAILURE_LOG_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Without its disk, a node fails ten requests a second, so most failures are not logged.
+fn log_failure(action: &'static str, error: &impl std::fmt::Display) {
+    static LOGGED: Mutex<BTreeMap<&str, Instant>> = Mutex::new(BTreeMap::new());
+    let mut logged = LOGGED.lock();
+    if logged.get(action).is_none_or(|at| at.elapsed() >= FAILURE_LOG_INTERVAL) {
+        logged.insert(action, Instant::now());
+        tracing::warn!(%error, "cannot {action} the cluster area");
+    }
+}
 
 impl Member {
     /// Carries out one request of the membership, or queues one of its events for the client.
@@ -32,7 +45,7 @@ impl Member {
                 self.spawn_request(async move |member| {
                     member.0.fencer.resumed().await;
                     let result = member.0.area.write(offset, &bytes).await;
-                    let failed = result.inspect_err(|error| tracing::warn!(%error, "cannot write the cluster area"));
+                    let failed = result.inspect_err(|error| log_failure("write", error));
                     let result = failed.map_err(|_| member.area_failed());
                     if is_register {
                         member.clock().spawn(member.clone().end_register_write(result.is_ok()));
@@ -43,7 +56,7 @@ impl Member {
             membership::Output::Read { token, pieces } => self.spawn_request(async move |member| {
                 member.0.fencer.resumed().await;
                 let result = member.0.area.read(&pieces).await;
-                let failed = result.inspect_err(|error| tracing::warn!(%error, "cannot read the cluster area"));
+                let failed = result.inspect_err(|error| log_failure("read", error));
                 Some(membership::Input::Read { token, result: failed.map_err(|_| member.area_failed()) })
             }),
             membership::Output::Send { .. } if self.0.fencer.is_hanging() => {}
@@ -121,7 +134,7 @@ impl Member {
             let reads = ranges.into_iter().map(|range| member.0.area.read_range(range.start, range.end - range.start));
             let result: Result<Vec<Vec<u8>>, block::device::DeviceError> =
                 join_all(reads).await.into_iter().map(|read| read.map(|it| it.to_vec())).collect();
-            let failed = result.inspect_err(|error| tracing::warn!(%error, "cannot read the cluster area"));
+            let failed = result.inspect_err(|error| log_failure("read", error));
             Some(membership::Input::Read { token, result: failed.map_err(|_| member.area_failed()) })
         });
     }
