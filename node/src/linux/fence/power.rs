@@ -144,8 +144,9 @@ impl FencingMember {
         } else if !awaits_power_on && before == Progress::Untouched && verified.is_ok() {
             tracing::warn!(
                 node = %target.person.name,
-                "a fenced machine stays off, because the agent had not reported it as on. If it is a saved or \
-                 suspended guest, discard that state before starting it: resuming it can corrupt the volume"
+                "a fenced machine stays off unless a peer has fenced it first, because the agent had not reported it \
+                 as on. If it is a saved or suspended guest, discard that state before starting it: resuming it can \
+                 corrupt the volume"
             );
         }
         verified
