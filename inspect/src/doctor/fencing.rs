@@ -43,6 +43,7 @@ pub(super) async fn check(
             ("reservation", is_shared(Fences::RESERVATION)),
             ("agent", is_shared(Fences::AGENT)),
             ("watchdog", descriptor.watchdog > Span(0)),
+            ("reboot", descriptor.fences.has(Fences::REBOOT)),
             ("silence", trusts_silence),
         ];
         let methods: Vec<&str> = methods.into_iter().filter(|(_, applies)| *applies).map(|(name, _)| name).collect();
