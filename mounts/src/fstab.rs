@@ -6,6 +6,7 @@ use std::process::Command;
 
 use serde_json::Value;
 
+const SYSTEM_PATH: &str = "/usr/sbin:/usr/bin:/sbin:/bin";
 /// The path of the systemd generator below the prefix of an installation.
 pub const GENERATOR: &str = "lib/systemd/system-generators/lunfs";
 
@@ -48,13 +49,26 @@ impl Line {
     }
 }
 
+/// The link by which the line of a shared volume names `device`.
+///
+/// systemd makes a mount unit require the device that the mount table shows. A disk that disappears while it is open
+/// returns under another kernel name, so with that name no dependent unit could ever start again.
+#[must_use]
+pub fn link_to(device: &Path) -> Option<PathBuf> {
+    let lines = device.starts_with("/dev").then(lines)?.ok()?;
+    let mut disks = lines.iter().filter(|line| !line.is_single()).filter_map(Line::disk);
+    disks.find(|disk| disk.canonicalize().is_ok_and(|target| target == device))
+}
+
 /// The lines whose type is lunfs.
 ///
 /// # Errors
 /// findmnt(8) cannot be run.
 pub fn lines() -> io::Result<Vec<Line>> {
     let columns = ["--output", "SOURCE,TARGET,OPTIONS", "--types", "lunfs,fuse.lunfs"];
-    let listed = Command::new("findmnt").args(["--fstab", "--json", "--list"]).args(columns).output()?;
+    // The caller's PATH may lead into a mount that waits for the caller.
+    let mut findmnt = Command::new("findmnt");
+    let listed = findmnt.env("PATH", SYSTEM_PATH).args(["--fstab", "--json", "--list"]).args(columns).output()?;
     let listed: Value = serde_json::from_slice(&listed.stdout).unwrap_or_default();
     let parse = |line: &Value| {
         let column = |name| line.get(name).and_then(Value::as_str).map(str::to_owned);

@@ -9,6 +9,8 @@ use fs_core::atime::{AccessTimes, AtimePolicy};
 use rustix::fs::{AtFlags, CWD, StatxFlags};
 use support::proc;
 
+use crate::registry::Record;
+
 /// The device number of a mounted filesystem, which `stat` reports as `st_dev` of its files.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct FsId {
@@ -55,7 +57,7 @@ pub struct Mount {
     pub point: PathBuf,
     /// Type with its subtype.
     pub kind: String,
-    /// The source, such as a device or image.
+    /// The source, such as a device or image. For a lunfs mount of a link below /dev, this is the daemon's device.
     pub source: PathBuf,
     /// Options of this mount.
     pub options: String,
@@ -159,7 +161,7 @@ fn parse_line(line: &[u8]) -> Option<Mount> {
     let fs_options = fields.next().unwrap_or_default();
     let text = |field: &[u8]| String::from_utf8_lossy(field).into_owned();
     let (major, minor) = std::str::from_utf8(number).ok()?.split_once(':')?;
-    Some(Mount {
+    let mut mount = Mount {
         id: std::str::from_utf8(id).ok()?.parse().ok()?,
         fs: FsId { major: major.parse().ok()?, minor: minor.parse().ok()? },
         point: unescape(point),
@@ -167,7 +169,13 @@ fn parse_line(line: &[u8]) -> Option<Mount> {
         source: unescape(source),
         options: text(options),
         fs_options: text(fs_options),
-    })
+    };
+    // The link itself may by now lead to a copy with the same label.
+    if mount.is_ours() && mount.source.starts_with("/dev") && (mount.source.is_symlink() || !mount.source.exists()) {
+        let device = Record::left_by(mount.fs).map(|record| record.device).or_else(|| mount.source.canonicalize().ok());
+        mount.source = device.unwrap_or(mount.source);
+    }
+    Some(mount)
 }
 
 /// The kernel writes space, tab, line feed and backslash as `\` and three octal digits.
@@ -195,7 +203,7 @@ mod tests {
     use super::*;
 
     const TEXT: &[u8] = b"22 1 254:0 / / rw,relatime shared:1 - ext4 /dev/root rw\n\
-        40 22 0:35 / /mnt/a\\040b\\134c rw shared:9 master:3 - fuse.lunfs /dev/sdb rw,user_id=0\n\
+        40 22 0:35 / /mnt/a\\040b\\134c rw shared:9 master:3 - fuse.lunfs /disk.img rw,user_id=0\n\
         41 22 0:36 / /mnt/a\\040b\\134c rw - tmpfs none rw\n\
         not a line\n\
         42 22 0:x / /y rw - tmpfs none rw\n";
@@ -207,7 +215,7 @@ mod tests {
         let ours = &mounts[1];
         assert_eq!(ours.fs, FsId { major: 0, minor: 35 });
         assert_eq!(ours.point, Path::new("/mnt/a b\\c"));
-        assert_eq!(ours.source, Path::new("/dev/sdb"));
+        assert_eq!(ours.source, Path::new("/disk.img"));
         assert!(ours.is_ours() && !mounts[0].is_ours());
         assert_eq!((ours.id, ours.options.as_str(), ours.fs_options.as_str()), (40, "rw", "rw,user_id=0"));
         let on_a_device =

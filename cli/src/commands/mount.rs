@@ -187,6 +187,9 @@ impl Run for MountCommand {
         if request.options.remount {
             return Ok(remount(&request).map_or_else(|error| failed(&error), |()| ExitCode::SUCCESS));
         }
+        if is_mounted_by_link(&request) {
+            return Ok(ExitCode::SUCCESS);
+        }
         if let Err(error) = secret_option::hide(&request.options) {
             return Ok(failed(&error));
         }
@@ -213,6 +216,15 @@ impl Run for MountCommand {
         }
         Ok(ExitCode::SUCCESS)
     }
+}
+
+/// Whether the volume is already on this mount point, under the link from fstab. `mount -a` does not recognize such a
+/// mount, so it calls this helper again.
+fn is_mounted_by_link(request: &MountRequest) -> bool {
+    let Ok(mount) = mounts::target::find_mount(&request.target) else { return false };
+    mounts::spec::resolve(&request.spec).is_ok_and(|device| device == mount.source)
+        && mounts::fstab::link_to(&mount.source).is_some_and(|link| link != mount.source)
+        && Daemon::at(&mount.point).is_some()
 }
 
 impl MountCommand {

@@ -56,10 +56,12 @@ fn add_line(directory: &Path, line: &Line, program: &Path) -> Result<()> {
     write(directory, &format!("{stem}.mount.d/{DROP_IN}"), &mount)
 }
 
+/// It does not require the device. While the mount table names a missing disk, systemd counts that disk as arriving and
+/// starts this service early, and it does not start it again after a timeout.
 fn disk_service(device: &str, program: &Path) -> String {
     let program = program.display().to_string().replace('\\', "\\\\").replace('"', "\\\"").replace('%', "%%");
     format!(
-        "[Unit]\nDescription=Start the units that wait for the disk of %f\nRequires={device}\nAfter={device}\n\
+        "[Unit]\nDescription=Start the units that wait for the disk of %f\nAfter={device}\n\
          [Service]\nRuntimeDirectory={NEW_DISKS}/{}\nExecStart=\"{program}\" {DISK_APPEARED} %i\n",
         crc32c::crc32c(device.as_bytes())
     )

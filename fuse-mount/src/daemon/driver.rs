@@ -155,7 +155,7 @@ impl DaemonDriver<'_> {
                 utab_options.push(utab::NETDEV.to_owned());
             }
             // This runs a program from PATH, which may lead into the mount, so the session must run first.
-            utab::enter(kind, &paths.device, &paths.target, &utab_options);
+            utab::enter(kind, &paths.source, &paths.target, &utab_options);
         }
         if !reporter.report(status::OK, "") {
             tracing::warn!("mount command was interrupted; unmounting");

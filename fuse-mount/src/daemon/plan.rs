@@ -99,6 +99,8 @@ pub(super) fn working_dir() -> PathBuf {
 #[derive(Debug)]
 pub(super) struct MountPaths {
     pub(super) device: PathBuf,
+    /// The device's name in the mount table.
+    pub(super) source: PathBuf,
     pub(super) target: PathBuf,
     /// The request lets other nodes on this host mount the device.
     pub(super) is_shareable: bool,
@@ -128,9 +130,10 @@ impl MountPaths {
         let device = device_of(&request.spec, volume_uuid, role.durable())?;
         block::refuse_vhd_set(&device)?;
         let is_shareable = !request.options.single;
+        let source = mounts::fstab::link_to(&device).unwrap_or_else(|| device.clone());
         if !matches!(role, DaemonRole::First) {
             // The dead mount stays until the new one can replace it.
-            return Ok(Self { device, target, is_shareable, volume_uuid });
+            return Ok(Self { device, source, target, is_shareable, volume_uuid });
         }
         if !request.fake {
             leftover::wait_for_killed(&target)?;
@@ -145,7 +148,7 @@ impl MountPaths {
             leftover::clear_target(&target)?;
             target::check(&target)?;
         }
-        let paths = Self { device, target, is_shareable, volume_uuid };
+        let paths = Self { device, source, target, is_shareable, volume_uuid };
         paths.refuse_if_mounted_there()?;
         Ok(paths)
     }

@@ -147,7 +147,7 @@ impl ActiveMount {
         if let Some(registration) = &mut self.registration {
             registration.set_state(State::Stopping).ok();
             if !is_transferred {
-                utab::leave(&paths.device, &paths.target);
+                utab::leave(&paths.source, &paths.target);
             }
         }
         self.services.end().await;

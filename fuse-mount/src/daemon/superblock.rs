@@ -35,7 +35,7 @@ pub(super) fn create(
 ) -> Result<FsType, MountError> {
     let device = &paths.device;
     let target = &paths.target;
-    let source = |kind| Source { kind, device, block_bytes: fs.block_size_bytes() };
+    let source = |kind| Source { kind, device: &paths.source, block_bytes: fs.block_size_bytes() };
     let is_native = options.transport == Transport::Native;
     let wants_syncfs = is_native && features::supports_syncfs();
     let mut kind = FsType::Fuse;

@@ -39,7 +39,7 @@ struct LoopConfig {
 }
 const _: () = assert!(size_of::<LoopConfig>() == 304);
 
-/// As [`syscall::mount`], but on a new anchor. `source.device` and `target` are canonical paths.
+/// As [`syscall::mount`], but on a new anchor. `source.device` is absolute, and `target` canonical.
 ///
 /// # Errors
 /// Loop devices are unavailable, or the process lacks a capability, as in most containers.

@@ -2,30 +2,40 @@
 
 use std::collections::BTreeSet;
 use std::path::Path;
+use std::time::Duration;
 
 use super::state::{DEPENDENTS, State};
-use super::{Unit, sleep};
+use super::{STATE_POLL, Unit, sleep};
 
 /// A unit that stops later than this after the disk's return was stopped for another reason. In microseconds.
 const STOP_DELAY_MAX: u64 = 60_000_000;
 /// The most times that the disk may disappear again while the units start.
 const ROUNDS_MAX: u32 = 100;
+const DISK_POLL: Duration = Duration::from_secs(2);
 
 /// Starts the unit `mount` and its dependents, as far as they are enabled and the absence of `device` has interrupted
-/// them. Blocks until they have started.
+/// them. Blocks until the device is present and they have started.
 ///
 /// # Errors
 /// systemctl fails, or a unit does not start.
 pub fn start_interrupted_units(device: &str, mount: &str, mount_point: &Path) -> Result<(), String> {
     let unit = Unit::find(mount, mount_point).ok_or("cannot find systemctl")?;
     let show = |name: &str| {
-        let Ok(states) = unit.systemctl.show(&[name.to_owned()], &mut sleep);
+        let Ok(states) = unit.systemctl.show(&[name.to_owned()], &mut wait);
         states?.pop().ok_or_else(|| format!("systemd does not know {name}"))
     };
     let mut wanted = BTreeSet::new();
     let mut disk = show(device)?;
+    while disk.get("ActiveState") != "active" {
+        std::thread::sleep(DISK_POLL);
+        disk = show(device)?;
+    }
+    if !show(mount)?.is_stopped() {
+        // Otherwise the refused unmount would make the next one count as failed.
+        let Ok(_) = unit.systemctl.call(&["reset-failed"], &[mount.to_owned()], &mut wait);
+    }
     for _ in 0..ROUNDS_MAX {
-        let Ok(dependents) = unit.search(vec![mount.to_owned()], |unit| unit.units(DEPENDENTS), &mut sleep);
+        let Ok(dependents) = unit.search(vec![mount.to_owned()], |unit| unit.units(DEPENDENTS), &mut wait);
         let dependents = dependents?;
         // systemd's own stop is refused while the disk is missing, so this was the operator.
         let is_given_up =
@@ -50,7 +60,7 @@ pub fn start_interrupted_units(device: &str, mount: &str, mount_point: &Path) ->
         if wanted.is_empty() {
             break;
         }
-        let Ok(started) = unit.systemctl.start(&Vec::from_iter(wanted.iter().cloned()), &mut sleep);
+        let Ok(started) = unit.systemctl.start(&Vec::from_iter(wanted.iter().cloned()), &mut wait);
         // The disk's next return does not start this process again while it runs.
         let before = std::mem::replace(&mut disk, show(device)?);
         if returned_at(&before) == returned_at(&disk) && disk.get("ActiveState") == "active" {
@@ -58,6 +68,11 @@ pub fn start_interrupted_units(device: &str, mount: &str, mount_point: &Path) ->
         }
     }
     Ok(())
+}
+
+/// A start can take minutes, during which the host has other work.
+fn wait(_: Duration) -> Result<(), std::convert::Infallible> {
+    sleep(STATE_POLL)
 }
 
 /// When a unit last ceased to be active; zero if it never has.

@@ -159,6 +159,7 @@ def run(lab: Lab, suite: str) -> None:
     for label in LABELS:
         status = site.nodes[0].run(f"lunfs status /{label}")
         lab.check("HEALTHY" in status and "takeover waits for a reboot" in status, status.splitlines()[0])
+    lab.check("is covered by: reboot" in site.nodes[0].attempt("lunfs doctor /mydata").stdout, "doctor agrees")
     for incident in site.lose_disks, site.lose_power, site.hang:
         site.survive(incident)
     for node in site.nodes:
@@ -167,4 +168,6 @@ def run(lab: Lab, suite: str) -> None:
     for label in LABELS:
         disk = lab.directory / f"{label}.img"
         host.run(programs.lunfs(), "fsck", "-n", "-f", disk)
-        lab.check("HEALTHY" in host.run(programs.lunfs(), "status", disk), f"{label} is clean after the shutdown")
+        # The health depends on whether the loss of the disks has cost an unsynced write.
+        status = host.run(programs.lunfs(), "status", disk)
+        lab.check(status.count("(unmounted ") == 3, f"all nodes have unmounted {label} at the shutdown")

@@ -2,7 +2,7 @@
 
 from launcher import Guest, Lab, host, wait_until
 
-from ._systemd import WRITER, acknowledged, attach_disks, make_guests, remove_disks
+from ._systemd import LABELS, WRITER, acknowledged, attach_disks, make_guests, remove_disks
 
 SET_UP = f"""
 echo 'LABEL=mydata /mydata lunfs _netdev,x-systemd.device-timeout=5 0 2' >> /etc/fstab
@@ -18,9 +18,19 @@ def check_fstab(lab: Lab, node: Guest) -> None:
     attach_disks(node)
     wait_until("the writer starts", lambda: acknowledged(node), 120)
     lab.check(True, "the late disks are mounted, and the writer starts")
-    node.run("systemctl stop writer media.mount")
     remove_disks(node)
-    wait_until("the mount has refused to stop", lambda: "stays mounted" in node.log())
+    wait_until("systemd stops the writer", lambda: node.attempt("pgrep -x writer").status != 0)
+    # A change of the mount table makes systemd wait for the missing disks, until their timeout.
+    node.run("mount -t tmpfs other /mnt; umount /mnt; sleep 15")
+    count = len(acknowledged(node))
+    attach_disks(node, LABELS[::-1])
+    wait_until("the writer starts again", lambda: len(acknowledged(node)) > count, 180)
+    lab.check(True, "the disks return under other names, and the writer starts again")
+    node.run("mount -a; systemctl restart writer")
+    node.run("systemctl stop writer media.mount")
+    refusals = node.log().count("stays mounted")
+    remove_disks(node)
+    wait_until("the mount has refused to stop", lambda: node.log().count("stays mounted") > refusals)
     attach_disks(node)
     wait_until("the volume works", lambda: node.attempt("touch /mydata/file").status == 0, 120)
     wait_until("nothing is left to start", lambda: not node.run("systemctl list-units --no-legend 'lunfs-disk@*'"))

@@ -72,6 +72,69 @@ fn mount_umount_and_fstab_work_after_install() {
 }
 
 #[test]
+fn the_generator_completes_the_shared_lines_of_fstab() {
+    let _watchdog = needs();
+    need::tools(&["findmnt"]);
+    let scratch = Scratch::new("install-generator");
+    in_a_copy_of_the_system(
+        &scratch,
+        r#"
+        "$lunfs" install --prefix "$here/odd prefix"
+        cat > fstab <<END
+            LABEL=short /my\040data lunfs _netdev 0 2
+            LABEL=long /long lunfs _netdev,noauto,x-systemd.mount-timeout=5 0 2
+            LABEL=single /single lunfs single 0 2
+            LABEL=other /other ext4 _netdev 0 2
+END
+        mkdir units
+        LIBMOUNT_FSTAB=fstab "odd prefix/lib/systemd/system-generators/lunfs" units early late
+        cd units
+        grep -x TimeoutSec=900 'my\x20data.mount.d'/*.conf
+        grep -x After=watchdog-mux.service 'my\x20data.mount.d'/*.conf
+        grep -x JobRunningTimeoutSec=900 'dev-disk-by\x2dlabel-short.device.d'/*.conf
+        grep -F "ExecStart=\"$here/odd prefix/sbin/lunfs\"" 'dev-disk-by\x2dlabel-short.device.wants'/*.service
+        # The options of a line prevail.
+        test "$(grep -c TimeoutSec long.mount.d/*.conf)" = 0
+        test "$(readlink lunfs-boot-disks/*)" = /dev/disk/by-label/short
+        test -z "$(find . -name '*single*' -o -name '*other*')"
+        "#,
+    )
+    .ok();
+}
+
+#[test]
+fn the_mount_table_shows_the_link_from_fstab_and_commands_follow_the_daemon() {
+    let _watchdog = needs();
+    need::tools(&["findmnt", "losetup"]);
+    let scratch = Scratch::new("install-link");
+    in_a_copy_of_the_system(
+        &scratch,
+        r#"
+        "$lunfs" install --prefix "$here/prefix"
+        mkfs.lunfs -q -j 2 -J 8M volume.img 300M
+        loop=$(losetup --find --show volume.img); blockdev --setrw "$loop"
+        link=/dev/lunfstest-${loop#/dev/}
+        trap 'umount -l mnt || true; rm -f "$link"; losetup -d "$loop"' EXIT
+        ln -sf "$loop" "$link"
+        export LIBMOUNT_FSTAB=$here/fstab
+        echo "$link $here/mnt lunfs _netdev 0 2" > fstab
+        mount -a; mount -a
+        # mount(8) recognizes a fuseblk mount by its device number, and calls the helper for others.
+        mount.lunfs "$loop" mnt -o _netdev
+        test "$(findmnt --noheadings --output SOURCE mnt)" = "$link"
+        findmnt --noheadings --mtab --output OPTIONS mnt | grep _netdev
+        # udev moves a link to another disk that has the same label.
+        ln -sf /dev/null "$link"
+        "$lunfs" sync "$loop"
+        if "$lunfs" umount /dev/null; then exit 1; fi
+        "$lunfs" umount "$loop"
+        test -z "$(findmnt mnt)"
+        "#,
+    )
+    .ok();
+}
+
+#[test]
 fn umount_reports_a_mount_in_another_namespace() {
     let _watchdog = needs();
     let scratch = Scratch::new("install-namespace");
