@@ -199,23 +199,28 @@ pub(super) fn check(
     if required.len() < operations.len() && find_order(&required, loses_after).is_ok() {
         return Ok(());
     }
-    find_order(operations, loses_after).or_else(|violation| {
-        let unreturned = operations.iter().filter(|it| it.end.is_none());
-        let doomed = unreturned.chain(requested).flat_map(|change| doomed_executions(change, operations, loses_after));
-        let extended: Vec<_> = operations.iter().copied().chain(doomed).collect();
-        if extended.len() > operations.len() && find_order(&extended, loses_after).is_ok() {
-            Ok(())
-        } else {
-            Err(violation)
+    let mut result = find_order(operations, loses_after);
+    let unreturned: Vec<_> = operations.iter().copied().filter(|it| it.end.is_none()).collect();
+    let mut extended = operations.to_vec();
+    // Changes that have not returned come last, because they can be anywhere in the order.
+    for changes in [requested, &unreturned] {
+        if result.is_ok() {
+            break;
         }
-    })
+        let before = extended.len();
+        extended.extend(changes.iter().flat_map(|change| doomed_executions(change, operations, loses_after)));
+        if extended.len() > before {
+            result = find_order(&extended, loses_after);
+        }
+    }
+    result
 }
 
 /// The executions of `change` by each peer that has failed during it, and may have seen it.
 fn doomed_executions(change: &Operation, operations: &[Operation], loses_after: &BTreeMap<Pid, u64>) -> Vec<Operation> {
     let may_have_served = |(&pid, &last): (&Pid, &u64)| {
         let mut own = operations.iter().filter(|it| it.pid == pid && it.end.is_some());
-        let was_running = own.clone().any(|it| it.start < change.start) && own.any(|it| it.deadline() > change.start);
+        let was_running = own.any(|it| it.start < change.deadline() && it.deadline() > change.start);
         let may_have = pid != change.pid && change.action.is_change() && last < change.deadline() && was_running;
         may_have.then_some(Operation { pid, program: 0, end: None, is_doomed: true, ..*change })
     };
@@ -253,7 +258,8 @@ impl Search<'_> {
             return false;
         }
         let candidates = (first..self.operations.len())
-            .filter(|&index| !self.is_done[index] && self.operations[index].start < deadline);
+            .filter(|&index| !self.is_done[index] && self.operations[index].start < deadline)
+            .filter(|&index| !self.is_pointless(&self.operations[index], first));
         let mut steps: Vec<(usize, State)> =
             candidates.flat_map(|index| self.step(state, index).into_iter().map(move |next| (index, next))).collect();
         if self.is_needed(state.value[0], first) {
@@ -281,6 +287,11 @@ impl Search<'_> {
 
     fn remaining(&self, first: usize) -> impl Iterator<Item = Operation> {
         self.operations.iter().zip(&self.is_done).skip(first).filter(|it| !*it.1).map(|it| *it.0)
+    }
+
+    /// Whether `operation` is a doomed execution that its process can no longer see.
+    fn is_pointless(&self, operation: &Operation, first: usize) -> bool {
+        operation.is_doomed && !self.remaining(first).any(|it| it.pid == operation.pid && it.end.is_some())
     }
 
     /// Whether a remaining operation reads `stamp`, and none can write it again.
@@ -366,6 +377,7 @@ mod tests {
         let history = |end| [(1, 1, 2, Read(0)), (2, 3, end, Write(7)), (1, 5, 6, Read(7)), (3, 8, 9, Read(0))];
         assert!(is_accepted(5, &history(0)));
         assert!(!is_accepted(5, &history(4)));
+        assert!(is_accepted(5, &history(0)[1..]), "the server need not have used the object before");
     }
 
     #[test]
