@@ -188,6 +188,7 @@ impl Run for MountCommand {
             return Ok(remount(&request).map_or_else(|error| failed(&error), |()| ExitCode::SUCCESS));
         }
         if is_mounted_by_link(&request) {
+            eprintln!("{NAME}: the volume is already mounted on {}; its options are unchanged", self.dir.display());
             return Ok(ExitCode::SUCCESS);
         }
         if let Err(error) = secret_option::hide(&request.options) {
