@@ -28,7 +28,8 @@ pub fn start_interrupted_units(device: &str, mount: &str, mount_point: &Path) ->
     let mut disk = show(device)?;
     while disk.get("ActiveState") != "active" {
         std::thread::sleep(DISK_POLL);
-        disk = show(device)?;
+        // Nothing starts this process again, so it must outlast a reload of systemd.
+        disk = show(device).unwrap_or(disk);
     }
     if !show(mount)?.is_stopped() {
         // Otherwise the refused unmount would make the next one count as failed.
