@@ -41,6 +41,8 @@ pub mod activity;
 mod client;
 mod compat;
 #[doc(hidden)]
+pub mod copy;
+#[doc(hidden)]
 pub mod faults;
 pub mod fence;
 #[doc(hidden)]
@@ -253,6 +255,16 @@ pub enum ExtendedCommand {
         /// The inodes of the directories to examine.
         directories: Vec<u64>,
     },
+    /// Works for about a second on the copy of a directory tree: a [`copy::Report`]. An error ends the copy.
+    #[doc(hidden)]
+    CopyTree {
+        /// The inode of the directory, which the client keeps open.
+        source: u64,
+        /// That of a new directory, which identifies the copy. It is made there under [`copy::NAME`].
+        scratch: u64,
+        /// The copy must show one moment.
+        is_point_in_time: bool,
+    },
 }
 
 /// A command about services. Only `List` and `Review` have a result.
@@ -294,7 +306,7 @@ impl ExtendedCommand {
             Self::EditServices { .. } | Self::RotateKey { .. } => true,
             Self::Scrub { request } => !matches!(request, scrub::Request::Status { .. }),
             Self::GrowChecked { .. } | Self::SetFencing { .. } | Self::TestFencing { .. } => true,
-            Self::Restart { .. } | Self::Clear | Self::Forget { .. } => true,
+            Self::Restart { .. } | Self::Clear | Self::Forget { .. } | Self::CopyTree { .. } => true,
             Self::LockDirectory { .. } | Self::UnlockDirectory { .. } | Self::Affected { .. } => true,
             Self::Roster | Self::Readiness | Self::Symptoms => false,
         }

@@ -31,6 +31,7 @@ use crate::types::{
     Attr, Caller, DirEntry, FileKind, InodeNo, OpenFlags, RenameMode, SeekTarget, SetAttr, Statfs, WriteFlags,
 };
 use crate::volume::Volume;
+use crate::watch::changes::Part;
 
 mod attempts;
 mod background;
@@ -48,6 +49,8 @@ mod space;
 mod stats;
 mod sync;
 mod takeover;
+#[doc(hidden)]
+pub mod tree_copy;
 mod xattrs;
 
 /// A running operation. It is boxed, so that a caller neither moves nor compiles its whole state machine.
@@ -67,6 +70,10 @@ pub struct Fs {
     /// Ends [`Fs::share`].
     stop_demoting: tokio::sync::Notify,
     shipping: shipping::Shipping,
+    /// Held shared by the steps of tree copies.
+    copying: tokio::sync::RwLock<()>,
+    /// The directories in which tree copies are being made.
+    scratch_directories: parking_lot::Mutex<Vec<InodeNo>>,
 }
 
 impl Fs {
@@ -99,6 +106,8 @@ impl Fs {
                 stopped: watch::Sender::new(false),
                 background_running: tokio::sync::Mutex::default(),
                 stop_demoting: tokio::sync::Notify::new(),
+                copying: tokio::sync::RwLock::default(),
+                scratch_directories: parking_lot::Mutex::default(),
             }))
         })
     }
@@ -151,6 +160,7 @@ impl Fs {
                 self.handle_error(&self.commit().await);
             }
             // Administrative commands are not kernel requests, so the host has not waited for them.
+            drop(self.copying.write().await);
             self.volume.gate.wait_for_changes().await;
             // Background work that continued after the glocks are demoted would acquire one and never demote it.
             let _background = self.background_running.lock().await;
@@ -176,6 +186,7 @@ impl Fs {
             return self.volume.gate.is_sealed();
         }
         self.stopped.send_replace(true);
+        drop(self.copying.write().await);
         let _background = self.background_running.lock().await;
         let _settling = self.volume.settling.lock().await;
         *self.volume.frozen_elsewhere.borrow() && self.volume.gate.seal()
@@ -234,6 +245,7 @@ impl Fs {
     /// As [`ops::lookup::lookup`].
     pub fn lookup<'a>(&'a self, parent: InodeNo, name: &'a [u8]) -> OpFuture<'a, Attr> {
         boxed(move || async move {
+            self.check_not_scratch(parent)?;
             self.throttle().await;
             if let Some(shipped) = self.try_shipping(parent, || self.ship_lookup(parent, name)).await {
                 return self.checked_reference(shipped).await;
@@ -268,6 +280,7 @@ impl Fs {
     /// As [`ops::attrs::setattr`].
     pub fn setattr<'a>(&'a self, ino: InodeNo, change: &'a SetAttr, caller: Caller) -> OpFuture<'a, Attr> {
         boxed(move || async move {
+            let _changing = self.begin_change([(ino, change.size_bytes.map_or(Part::ATTRIBUTES, Part::tail))]).await?;
             let result = self.with_space_retry(|| ops::attrs::setattr(&self.volume, ino, change, caller)).await;
             self.checked(result).await
         })
@@ -288,6 +301,7 @@ impl Fs {
         new: New<'_>,
     ) -> Result<Attr, FsError> {
         self.throttle().await;
+        let _changing = self.begin_change([(parent, Part::Entry(name))]).await?;
         if matches!(new, New::Node { kind: FileKind::Regular, .. })
             && let Some(shipped) =
                 self.try_shipping(parent, || self.ship_create(parent, name, permissions, caller)).await
@@ -314,6 +328,7 @@ impl Fs {
     ) -> OpFuture<'a, (Attr, bool)> {
         boxed(move || async move {
             self.throttle().await;
+            let _changing = self.begin_change([(parent, Part::Entry(name))]).await?;
             match self.try_shipping(parent, || self.ship_create(parent, name, mode & 0o7777, caller)).await {
                 None | Some(Err(FsError::Exists)) => {}
                 Some(shipped) => return Ok((self.checked_reference(shipped).await?, true)),
@@ -384,6 +399,7 @@ impl Fs {
     /// As [`ops::create::link`].
     pub fn link<'a>(&'a self, ino: InodeNo, parent: InodeNo, name: &'a [u8], caller: Caller) -> OpFuture<'a, Attr> {
         boxed(move || async move {
+            let _changing = self.begin_change([(parent, Part::Entry(name))]).await?;
             let result = self.with_space_retry(|| ops::create::link(&self.volume, ino, parent, name, caller)).await;
             self.checked_reference(result).await
         })
@@ -393,6 +409,7 @@ impl Fs {
     /// As [`ops::unlink::unlink`].
     pub fn unlink<'a>(&'a self, parent: InodeNo, name: &'a [u8]) -> OpFuture<'a, ()> {
         boxed(move || async move {
+            let _changing = self.begin_change([(parent, Part::Entry(name))]).await?;
             if let Some(shipped) = self.try_shipping(parent, || self.ship_unlink(parent, name)).await {
                 return self.checked(shipped).await;
             }
@@ -403,7 +420,10 @@ impl Fs {
     /// # Errors
     /// As [`ops::unlink::rmdir`].
     pub fn rmdir<'a>(&'a self, parent: InodeNo, name: &'a [u8]) -> OpFuture<'a, ()> {
-        boxed(move || async move { self.run_change(|| ops::unlink::rmdir(&self.volume, parent, name)).await })
+        boxed(move || async move {
+            let _changing = self.begin_change([(parent, Part::Entry(name))]).await?;
+            self.run_change(|| ops::unlink::rmdir(&self.volume, parent, name)).await
+        })
     }
 
     /// # Errors
@@ -418,6 +438,8 @@ impl Fs {
         caller: Caller,
     ) -> OpFuture<'a, ()> {
         boxed(move || async move {
+            let _changing =
+                self.begin_change([(parent, Part::Entry(name)), (new_parent, Part::Entry(new_name))]).await?;
             let from = EntryLocation { dir: parent, name };
             let to = EntryLocation { dir: new_parent, name: new_name };
             if let Some(shipped) = self.try_shipping(new_parent, || self.ship_rename(from, to, mode, caller)).await {
@@ -440,6 +462,8 @@ impl Fs {
         caller: Caller,
     ) -> OpFuture<'a, ()> {
         boxed(move || async move {
+            let _changing =
+                self.begin_change([(from.dir, Part::Entry(from.name)), (to.dir, Part::Entry(to.name))]).await?;
             let rename = || ops::rename::rename_with_whiteout(&self.volume, from, to, mode, caller);
             self.checked(self.with_space_retry(rename).await).await
         })
@@ -458,7 +482,11 @@ impl Fs {
                 return self.checked(shipped).await;
             }
             let open = || ops::attrs::open(&self.volume, ino, flags, caller);
-            if flags.truncate { self.run_change(open).await } else { self.checked(open().await).await }
+            if !flags.truncate {
+                return self.checked(open().await).await;
+            }
+            let _changing = self.begin_change([(ino, Part::ALL)]).await?;
+            self.run_change(open).await
         })
     }
 
@@ -497,6 +525,7 @@ impl Fs {
             if flags.from_cache {
                 return Ok(self.write_back(ino, offset_bytes, data, flags).await?.len);
             }
+            let _changing = self.begin_write(ino, offset_bytes, data.len(), flags).await?;
             let ship = || self.ship_write(ino, (offset_bytes, &data), flags, caller);
             if let Some(shipped) = self.try_shipping(ino, ship).await {
                 return self.checked(shipped).await;
@@ -520,6 +549,7 @@ impl Fs {
     ) -> OpFuture<'_, Written> {
         boxed(move || async move {
             let flags = WriteFlags { from_cache: true, ..flags };
+            let _changing = self.begin_write(ino, offset_bytes, data.len(), flags).await?;
             let write = || ops::data::write(&self.volume, ino, offset_bytes, &data, flags, Caller::default());
             // There is no lease check: the reply reveals no data, and the kernel must be able to drop its dirty pages
             // after the lease has expired.
@@ -588,6 +618,7 @@ impl Fs {
         emit: &'a mut (dyn FnMut(&DirEntry) -> bool + Send),
     ) -> OpFuture<'a, ()> {
         boxed(move || async move {
+            self.check_not_scratch(ino)?;
             let listed = match self.ship_readdir(ino, after, &mut |entry, _| emit(entry)).await {
                 Ok(Some(after)) => ops::readdir::readdir(&self.volume, ino, after, emit).await,
                 shipped => shipped.map(drop),
@@ -609,6 +640,7 @@ impl Fs {
         emit: &'a mut (dyn FnMut(&DirEntry, &Attr) -> bool + Send),
     ) -> OpFuture<'a, ()> {
         boxed(move || async move {
+            self.check_not_scratch(ino)?;
             self.throttle().await;
             let mut has_emitted = false;
             let mut emit = |entry: &DirEntry, attr: &Attr| {
@@ -634,6 +666,7 @@ impl Fs {
         emit: &'a mut (dyn FnMut(&DirEntry, &Attr, bool) -> bool + Send),
     ) -> OpFuture<'a, ()> {
         boxed(move || async move {
+            self.check_not_scratch(ino)?;
             self.throttle().await;
             let mut has_emitted = false;
             let mut emit = |entry: &DirEntry, attr: &Attr, has_attr: bool| {

@@ -59,6 +59,7 @@ pub mod types;
 #[doc(hidden)]
 pub mod unreadable;
 pub mod volume;
+mod watch;
 pub mod xattr;
 
 pub use compat::*;

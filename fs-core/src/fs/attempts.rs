@@ -1,4 +1,4 @@
-//! Wraps an operation with the freeze barrier, retries and the lease check.
+//! Wraps an operation with the watches of copies, the freeze barrier, retries and the lease check.
 
 use std::pin::pin;
 
@@ -6,10 +6,35 @@ use super::Fs;
 use crate::error::FsError;
 use crate::glock::restart;
 use crate::ops::space_retry::SpaceRetry;
-use crate::types::Attr;
 use crate::types::options::{Replay, Synchronous};
+use crate::types::{Attr, InodeNo, WriteFlags};
+use crate::watch::Changing;
+use crate::watch::changes::Part;
 
 impl Fs {
+    /// Tells the copies in progress what an operation changes, until the result is dropped. It precedes all locks, and
+    /// covers an operation that a peer executes for this node.
+    pub(super) async fn begin_change<'a, const N: usize>(
+        &'a self,
+        parts: [(InodeNo, Part<&'a [u8]>); N],
+    ) -> Result<Changing<'a, N>, FsError> {
+        self.volume.disk.watches.begin_change(&self.volume.env, parts).await
+    }
+
+    pub(super) async fn begin_write(
+        &self,
+        ino: InodeNo,
+        offset: u64,
+        len: usize,
+        flags: WriteFlags,
+    ) -> Result<Changing<'_, 1>, FsError> {
+        let parts = [(ino, if flags.append { Part::ATTRIBUTES } else { Part::range(offset, len as u64) })];
+        if flags.from_cache {
+            return Ok(self.volume.disk.watches.begin_unheld_change(&*self.volume.env, parts));
+        }
+        self.begin_change(parts).await
+    }
+
     /// Handles the errors of an operation, and returns its result once this node's lease is valid. Without a lease, a
     /// peer may have been granted the glocks under which the result was read.
     pub(super) async fn checked<T>(&self, result: Result<T, FsError>) -> Result<T, FsError> {

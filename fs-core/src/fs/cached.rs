@@ -84,6 +84,7 @@ impl Fs {
         caller: Caller,
     ) -> OpFuture<'_, u32> {
         boxed(move || async move {
+            let _changing = self.begin_write(ino, offset_bytes, data.len(), flags).await?;
             let write = || ops::data::write_as(&self.volume, ino, (offset_bytes, &data), (flags, true), caller);
             Ok(self.run_change(write).await?.len)
         })

@@ -8,6 +8,7 @@ use crate::ops::copy::FilePosition;
 use crate::ops::device_size::Unreported;
 use crate::types::Statfs;
 use crate::types::{Allocation, Caller, Capabilities, InodeNo};
+use crate::watch::changes::Part;
 
 impl Fs {
     /// The statfs counters as this node last knew them. Unlike [`Fs::statfs`], this never waits.
@@ -45,6 +46,7 @@ impl Fs {
     ) -> OpFuture<'a, ()> {
         Box::pin(async move {
             let end = offset_bytes.checked_add(len_bytes).ok_or(FsError::TooLarge)?;
+            let _changing = self.begin_change([(ino, Part::Bytes(offset_bytes..end))]).await?;
             let allocated = async {
                 let allocate =
                     || ops::allocate::fallocate(&self.volume, ino, offset_bytes..end, how, caller, should_continue);
@@ -119,6 +121,7 @@ impl Fs {
         should_continue: ShouldContinue<'a>,
     ) -> OpFuture<'a, u64> {
         Box::pin(async move {
+            let _changing = self.begin_change([(target.ino, Part::range(target.offset, len_bytes))]).await?;
             self.run_change(|| ops::copy::copy(&self.volume, source, target, len_bytes, caller, should_continue)).await
         })
     }

@@ -4,6 +4,7 @@ use super::{Fs, OpFuture};
 use crate::ops;
 use crate::types::fast::boxed;
 use crate::types::{Caller, InodeNo, SetXattr};
+use crate::watch::changes::Part;
 
 impl Fs {
     /// The value of an attribute. `name` includes the namespace prefix.
@@ -40,6 +41,7 @@ impl Fs {
         caller: Caller,
     ) -> OpFuture<'a, ()> {
         boxed(move || async move {
+            let _changing = self.begin_change([(ino, Part::ATTRIBUTES)]).await?;
             let result =
                 self.with_space_retry(|| ops::xattrs::setxattr(&self.volume, ino, name, value, how, caller)).await;
             self.checked(result).await
@@ -51,6 +53,9 @@ impl Fs {
     /// # Errors
     /// As [`ops::xattrs::removexattr`].
     pub fn removexattr<'a>(&'a self, ino: InodeNo, name: &'a [u8]) -> OpFuture<'a, ()> {
-        boxed(move || async move { self.run_change(|| ops::xattrs::removexattr(&self.volume, ino, name)).await })
+        boxed(move || async move {
+            let _changing = self.begin_change([(ino, Part::ATTRIBUTES)]).await?;
+            self.run_change(|| ops::xattrs::removexattr(&self.volume, ino, name)).await
+        })
     }
 }

@@ -26,6 +26,24 @@ impl Session {
     }
 }
 
+/// The members of an epoch.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Members {
+    /// The number of the epoch.
+    pub epoch: u64,
+    /// The session with each other member.
+    pub peers: Vec<Session>,
+}
+
+impl Members {
+    /// This node and `peers`.
+    #[must_use]
+    pub const fn new(epoch: u64, peers: Vec<Session>) -> Self {
+        Self { epoch, peers }
+    }
+}
+
 /// The peer that holds a glock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
@@ -54,6 +72,9 @@ pub enum Delivery {
 pub trait CallChannel: Send + Sync {
     /// The number of the current epoch, or 0 if this node is no member.
     fn epoch(&self) -> u64;
+
+    /// `None` unless the epoch is settled and all peers serve calls.
+    fn members(&self) -> Option<Members>;
 
     /// Asks the lock manager for the only peer that holds `name`.
     fn holder(&self, name: Name) -> BoxFuture<'_, Holder>;

@@ -113,6 +113,7 @@ impl Coherence {
         self.fs.check_credentials(Box::new(credentials::RequesterCredentials(self.shared().cloned())));
         if let Some(cache) = self.shared() {
             cache.table.lock().dentries.set_records_max(self.fs.inode_budget().saturating_mul(3) / 2);
+            self.fs.set_mappings(Box::new(pages::KernelMappings(Arc::clone(cache))));
             cache.connect(Arc::clone(&kernel), self.fs.root().get(), self.mode);
         }
         self.kernel.set(kernel).ok();

@@ -30,6 +30,7 @@ use crate::control::{
     Command, ErrorReply, ExtendedCommand, ExtendedRequest, Grown, Journals, LINE_MAX_BYTES, Outcome, Request, Response,
     Space, Trimmed, VERSION, Volume, WaitingRequest,
 };
+use crate::daemon::copies::TreeCopies;
 use crate::daemon::directory_locks::DirectoryLocks;
 use crate::daemon::faults::FaultPublisher;
 use crate::daemon::mount_watch::MountWatch;
@@ -87,6 +88,7 @@ pub(crate) struct ControlServer {
     pub(crate) takeover: Option<Takeover>,
     pub(crate) faults: FaultPublisher,
     pub(crate) scrubber: Arc<ScrubRunner>,
+    pub(crate) copies: TreeCopies,
     /// Present if `cluster` is.
     pub(crate) roster: Option<Arc<roster::RosterKeeper>>,
 }
@@ -279,6 +281,9 @@ impl ControlServer {
             }
             ExtendedCommand::UnlockDirectory { holder } => reply(self.directory_locks()?.unlock(holder).await?),
             ExtendedCommand::Affected { directories } => reply(self.affected(directories).await?),
+            ExtendedCommand::CopyTree { source, scratch, is_point_in_time } => {
+                reply(self.copies.step(source, scratch, is_point_in_time).await?)
+            }
             ExtendedCommand::Space => {
                 let space = self.until_unmounting(self.space()).await?;
                 let mut space = reply(space)?;

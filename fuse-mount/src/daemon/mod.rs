@@ -31,6 +31,7 @@ mod activity;
 pub(crate) mod attach;
 mod budget;
 mod control;
+mod copies;
 mod corruption;
 mod crash;
 pub mod detach;

@@ -9,6 +9,7 @@ use tokio::task::JoinHandle;
 
 use super::attach::{Attached, log_start, start_tracking, watch_peers};
 use super::control::{ControlServer, ControlSocket};
+use super::copies::TreeCopies;
 use super::directory_locks::DirectoryLocks;
 use super::events::EventTasks;
 use super::faults::{FaultPublisher, FaultSources};
@@ -116,6 +117,7 @@ impl ActiveMount {
                 takeover: inheritance.map(|inheritance| inheritance.report.clone()),
                 faults: faults.clone(),
                 scrubber: Arc::clone(&scrubber),
+                copies: TreeCopies::new(Arc::clone(&volume.fs)),
                 roster: events.map(|events| Arc::clone(&events.roster)),
             };
             listen(registration, server)

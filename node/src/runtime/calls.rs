@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, VecDeque};
 use cluster::epoch::Epoch;
 use cluster::id::Tick;
 use fs_core::format::log::Writer;
-use fs_core::glock::calls::{CallChannel, Delivery, Holder, IncomingCall, MESSAGE_BYTES_MAX, Session};
+use fs_core::glock::calls::{CallChannel, Delivery, Holder, IncomingCall, MESSAGE_BYTES_MAX, Members, Session};
 use fs_core::glock::service::Name;
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
@@ -174,6 +174,16 @@ impl Calls {
 impl CallChannel for ClusterLocks {
     fn epoch(&self) -> u64 {
         self.member().map_or(0, |member| member.inspect(|node| node.membership().epoch().number))
+    }
+
+    fn members(&self) -> Option<Members> {
+        self.member().ok()?.inspect(|node| {
+            let (epoch, locks) = (node.membership().epoch(), node.locks()?);
+            let own = writer_of(locks.me());
+            let peers = epoch.members.iter().map(|member| writer(*member)).filter(|peer| *peer != own);
+            let session = |peer| locks.serves_calls(node_of(peer))?.then_some(Session::new(own, peer));
+            Some(Members::new(epoch.number, peers.map(session).collect::<Option<_>>()?))
+        })
     }
 
     fn holder(&self, name: Name) -> BoxFuture<'_, Holder> {

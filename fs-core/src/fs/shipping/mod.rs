@@ -19,7 +19,7 @@ mod doubt;
 mod queries;
 mod requester;
 mod server;
-mod wire;
+pub(super) mod wire;
 
 use std::collections::BTreeSet;
 use std::sync::atomic::AtomicU64;

@@ -37,9 +37,12 @@ impl Fs {
         let calls = futures_util::stream::repeat(()).then(|()| channel.next_call());
         let serve = |call: Box<dyn IncomingCall>| {
             Box::pin(async move {
-                let call = Arc::from(call);
-                let reply = self.execute(&call).await;
-                call.reply(&reply.encode());
+                let call: Arc<dyn IncomingCall> = Arc::from(call);
+                let reply = match self.serve_watch_call(call.request()).await {
+                    Some(reply) => reply,
+                    None => self.execute(&call).await.encode(),
+                };
+                call.reply(&reply);
             })
         };
         calls.for_each_concurrent(CALLS_MAX, serve).await;

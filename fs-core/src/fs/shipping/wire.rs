@@ -11,10 +11,10 @@ use crate::types::{Caller, DirEntry, FileKind, InodeNo};
 /// The most data of a write, and the longest value of an attribute.
 pub(super) const DATA_BYTES_MAX: usize = 60 << 10;
 /// The most directory entries in a message.
-pub(super) const ENTRIES_MAX: usize = 128;
+pub(in crate::fs) const ENTRIES_MAX: usize = 128;
 
 /// Whether `name` can be that of an entry which programs create and remove. Requests have no other names.
-pub(super) fn is_ordinary(name: &[u8]) -> bool {
+pub(in crate::fs) fn is_ordinary(name: &[u8]) -> bool {
     name.len() <= NAME_BYTES_MAX && name != dir::DOT && name != dir::DOT_DOT
 }
 
@@ -115,6 +115,7 @@ pub(super) enum Reply {
     },
 }
 
+/// The types 32 to 63, and from 96 on, are those of `tree_copy`.
 mod kind {
     pub(super) const OFFER: u8 = 1;
     pub(super) const RECEIPT: u8 = 2;
@@ -148,7 +149,7 @@ fn optional(number: u64) -> Option<u64> {
     (number != NONE).then_some(number)
 }
 
-fn encode(kind: u8, numbers: &[u64], strings: &[&[u8]]) -> Vec<u8> {
+pub(in crate::fs) fn encode(kind: u8, numbers: &[u64], strings: &[&[u8]]) -> Vec<u8> {
     let length = |count: usize| u16::try_from(count).unwrap_or(u16::MAX).to_le_bytes();
     let mut bytes = vec![kind];
     bytes.extend(length(numbers.len()));
@@ -160,13 +161,13 @@ fn encode(kind: u8, numbers: &[u64], strings: &[&[u8]]) -> Vec<u8> {
     bytes
 }
 
-struct Fields<'a> {
-    kind: u8,
-    numbers: Vec<u64>,
-    strings: Vec<&'a [u8]>,
+pub(in crate::fs) struct Fields<'a> {
+    pub(in crate::fs) kind: u8,
+    pub(in crate::fs) numbers: Vec<u64>,
+    pub(in crate::fs) strings: Vec<&'a [u8]>,
 }
 
-fn decode(bytes: &[u8]) -> Option<Fields<'_>> {
+pub(in crate::fs) fn decode(bytes: &[u8]) -> Option<Fields<'_>> {
     let (&kind, rest) = bytes.split_first()?;
     let (count, rest) = rest.split_first_chunk()?;
     let (numbers, mut rest) = rest.split_at_checked(8 * usize::from(u16::from_le_bytes(*count)))?;

@@ -18,6 +18,7 @@
 mod destination;
 mod file;
 mod invalidation;
+mod mappings;
 mod ranges;
 mod reading;
 mod requests;
@@ -40,6 +41,7 @@ use super::table::{CacheTable, CachedInode};
 use crate::kernel::{Errno, FuseNodeId, requester};
 pub(super) use file::CachedFile;
 pub(super) use invalidation::PageInvalidation;
+pub(super) use mappings::KernelMappings;
 pub(crate) use ranges::ALL;
 use ranges::{RangeSuperset, pages_of};
 pub(super) use state::PageState;

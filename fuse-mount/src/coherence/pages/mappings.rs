@@ -1,0 +1,37 @@
+//! Lets a tree copy see the stores to mappings, and hold further ones.
+
+use std::sync::Arc;
+
+use fs_core::addr::InodeNo;
+use fs_core::fs::tree_copy::Mappings;
+use futures_util::StreamExt;
+use futures_util::future::BoxFuture;
+
+use super::{ALL, PageInvalidation, WRITEBACK_CONCURRENCY};
+use crate::coherence::cache::KernelCache;
+use crate::kernel::FuseNodeId;
+
+pub(crate) struct KernelMappings(pub(crate) Arc<KernelCache>);
+
+impl Mappings for KernelMappings {
+    fn write_back<'a>(
+        &'a self,
+        is_selected: &'a (dyn Fn(InodeNo) -> bool + Sync),
+        hold: BoxFuture<'static, ()>,
+    ) -> BoxFuture<'a, ()> {
+        Box::pin(async move {
+            let cache = &self.0;
+            let mut nodes = cache.table.lock().select(|inode| inode.file.as_ref().is_some_and(|file| file.mappers > 0));
+            nodes.retain(|node| InodeNo::new(node.0).is_some_and(is_selected));
+            // A store needs a page, and an invalidation parks the READ of that.
+            let begin = |node: &FuseNodeId| cache.begin_invalidation(*node, ALL, true);
+            let parking: Vec<PageInvalidation> = nodes.iter().map(begin).collect();
+            cache.clock.spawn(async move {
+                hold.await;
+                drop(parking);
+            });
+            let write_back = |node| cache.write_back_mappings(node, &ALL);
+            futures_util::stream::iter(nodes).for_each_concurrent(WRITEBACK_CONCURRENCY, write_back).await;
+        })
+    }
+}

@@ -1,0 +1,92 @@
+//! Keeps the tree copies of clients between their steps.
+//!
+//! A copy works only during a request, so a client that dies leaves nothing running.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use fs_core::addr::InodeNo;
+use fs_core::error::{FsError, one_line};
+use fs_core::fs::Fs;
+use fs_core::fs::tree_copy::{Outcome, TreeCopy};
+use parking_lot::Mutex;
+use tokio::sync::oneshot;
+use tokio::time::timeout;
+
+use crate::control::ErrorReply;
+use crate::control::copy::{BUSY_KEPT, Report, State};
+
+/// The most copies that wait for their next step.
+const WAITING_MAX: usize = 64;
+/// How long an unfinished copy waits.
+const UNFINISHED_KEPT: Duration = Duration::from_secs(30);
+
+/// A copy between two steps. Dropping the sender stops the timer that would end it.
+type WaitingCopy = (TreeCopy, oneshot::Sender<()>);
+
+pub(crate) struct TreeCopies {
+    fs: Arc<Fs>,
+    /// By the scratch directory.
+    waiting: Arc<Mutex<BTreeMap<InodeNo, WaitingCopy>>>,
+}
+
+impl TreeCopies {
+    pub(super) fn new(fs: Arc<Fs>) -> Self {
+        Self { fs, waiting: Arc::default() }
+    }
+
+    /// Runs the next step of the copy in `scratch`, or its first one.
+    pub(super) async fn step(&self, source: u64, scratch: u64, is_point_in_time: bool) -> Result<Report, ErrorReply> {
+        let (source, scratch) = InodeNo::new(source).zip(InodeNo::new(scratch)).ok_or(error_reply(FsError::Stale))?;
+        let waiting = self.waiting.lock().remove(&scratch).map(|(copy, _)| copy);
+        let mut copy = match waiting {
+            Some(copy) => copy,
+            None if self.waiting.lock().len() >= WAITING_MAX => {
+                let message = format!("this node has {WAITING_MAX} unfinished copies");
+                return Err(ErrorReply { errno: libc::EAGAIN, message });
+            }
+            None => {
+                TreeCopy::begin(Arc::clone(&self.fs), source, scratch, is_point_in_time).await.map_err(error_reply)?
+            }
+        };
+        let state = copy.step().await.map(state_of);
+        let progress = copy.progress();
+        match state {
+            Ok(State::Unfinished) => self.keep(scratch, copy, UNFINISHED_KEPT),
+            Ok(State::Busy { .. }) => self.keep(scratch, copy, BUSY_KEPT + UNFINISHED_KEPT),
+            _ => copy.end().await,
+        }
+        let mut report = Report::default();
+        report.state = state.map_err(error_reply)?;
+        report.inodes = progress.inodes;
+        report.used_bytes = progress.used_bytes;
+        report.read_bytes = progress.read_bytes;
+        Ok(report)
+    }
+
+    fn keep(&self, scratch: InodeNo, copy: TreeCopy, time: Duration) {
+        let (sender, resumed) = oneshot::channel();
+        self.waiting.lock().insert(scratch, (copy, sender));
+        let waiting = Arc::downgrade(&self.waiting);
+        tokio::spawn(async move {
+            if timeout(time, resumed).await.is_err()
+                && let Some((copy, _)) = waiting.upgrade().and_then(|waiting| waiting.lock().remove(&scratch))
+            {
+                copy.end().await;
+            }
+        });
+    }
+}
+
+fn state_of(outcome: Outcome) -> State {
+    match outcome {
+        Outcome::Complete { held } => State::Complete { held_ms: held.as_millis().try_into().unwrap_or(u64::MAX) },
+        Outcome::Busy { path, was_held } => State::Busy { path: path.escape_ascii().to_string(), was_held },
+        _ => State::Unfinished,
+    }
+}
+
+fn error_reply(error: FsError) -> ErrorReply {
+    ErrorReply { errno: error.errno(), message: one_line(&error) }
+}
