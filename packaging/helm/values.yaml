@@ -35,10 +35,10 @@ storageClass:
   name: ""
   default: false
   reclaimPolicy: Delete
-  # uid, gid, mode, directoryName and onDelete, as strings. Kubernetes does not let them change in an existing class.
+  # uid, gid, mode, directoryName, onDelete and pointInTime, as strings. They cannot change in an existing class.
   parameters: {}
 
-# Run the snapshotter, and create a VolumeSnapshotClass. The cluster needs the snapshot CRDs and their controller.
+# Run the snapshotter, and create the driver's default VolumeSnapshotClass. It needs the snapshot CRDs and controller.
 snapshots: false
 
 controllerReplicas: 2
@@ -46,6 +46,11 @@ controllerReplicas: 2
 metricsPort: 0
 # Overrides fields of the plugins' liveness probes, such as {periodSeconds: 60}.
 livenessProbe: {}
+
+# Let both service accounts use OpenShift's security context constraint "privileged".
+openshift: false
+# Create the ResourceQuota without which GKE refuses the driver's priority classes outside kube-system.
+priorityQuota: false
 
 kubeletDir: /var/lib/kubelet
 # STATEDIR/RELEASE on each host holds the program and the pool's mount point. It must allow execution.

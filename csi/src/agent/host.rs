@@ -10,8 +10,10 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
+use rustix::fs::XattrFlags;
 use support::proc;
 
+const PROGRAM_LABEL: &[u8] = b"system_u:object_r:bin_t:s0\0";
 const THIS_PROGRAM: &str = "/proc/self/exe";
 const POLL: Duration = Duration::from_millis(50);
 
@@ -50,6 +52,8 @@ impl HostProgram {
         if !program.exists() {
             copy().with_context(|| format!("cannot install {}", program.display()))?;
         }
+        // With SELinux, systemd may not run a file that has the label of /var/lib. A host without it has no label.
+        rustix::fs::setxattr(&program, "security.selinux", PROGRAM_LABEL, XattrFlags::REPLACE).ok();
         let host = Self { state_dir: state_dir.to_owned(), program };
         fs::remove_file(&new).ok();
         std::os::unix::fs::symlink(&host.program, &new).and_then(|()| fs::rename(&new, host.link()))?;

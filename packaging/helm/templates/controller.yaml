@@ -60,8 +60,8 @@ spec:
           {{- include "lunfs.livenessProbe" (list .Values "/csi/csi.sock") | nindent 10 }}
           securityContext:
             readOnlyRootFilesystem: true
-            # To set quotas, and to copy and remove the files of any user.
-            capabilities: {drop: [ALL], add: [SYS_ADMIN, DAC_OVERRIDE, FOWNER, CHOWN, FSETID, MKNOD, SETFCAP]}
+            # To set quotas and owners, and to remove the files of any user.
+            capabilities: {drop: [ALL], add: [SYS_ADMIN, DAC_OVERRIDE, FOWNER, CHOWN, FSETID]}
           volumeMounts:
             {{- include "lunfs.poolMounts" . | nindent 12 }}
             - {name: socket, mountPath: /csi}
@@ -73,8 +73,8 @@ spec:
           args:
             - --csi-address=/csi/csi.sock
             - --leader-election
-            # Longer than the plugin's own, whose error says why the pool is blocked.
-            - --timeout=30s
+            # For copies. The plugin replies before that time, and after 20 s if the pool is blocked.
+            - --timeout=20m
             {{- if eq $name "provisioner" }}
             - --extra-create-metadata
             {{- else if eq $name "resizer" }}

@@ -32,19 +32,44 @@ allowVolumeExpansion: true
 {{- with .Values.storageClass.parameters }}
 parameters:
   {{- range $name, $value := . }}
-  {{ $name }}: {{ kindIs "string" $value | ternary $value (int64 $value) | quote }}
+  {{ $name }}: {{ kindIs "float64" $value | ternary (int64 $value) $value | quote }}
   {{- end }}
 {{- end }}
 {{- end }}
 {{- if .Values.snapshots }}
+{{- $name := .Values.storageClass.name | default .Release.Name }}
+{{- $isDefault := "snapshot.storage.kubernetes.io/is-default-class" }}
+{{- /* With two default classes for a driver, a snapshot without a class name fails. */}}
+{{- $hasOther := false }}
+{{- range (lookup "snapshot.storage.k8s.io/v1" "VolumeSnapshotClass" "" "").items }}
+{{- if and (eq .driver (include "lunfs.driver" $)) (ne .metadata.name $name) }}
+{{- $hasOther = or $hasOther (eq (dig "annotations" $isDefault "" .metadata) "true") }}
+{{- end }}
+{{- end }}
 ---
 apiVersion: snapshot.storage.k8s.io/v1
 kind: VolumeSnapshotClass
 metadata:
-  name: {{ .Values.storageClass.name | default .Release.Name | quote }}
+  name: {{ quote $name }}
   labels: {{- include "lunfs.labels" . | nindent 4 }}
+  annotations:
+    {{ $isDefault }}: {{ not $hasOther | quote }}
 driver: {{ include "lunfs.driver" . }}
 deletionPolicy: Delete
+{{- end }}
+{{- if .Values.priorityQuota }}
+---
+apiVersion: v1
+kind: ResourceQuota
+metadata:
+  name: {{ .Release.Name }}-critical-pods
+  namespace: {{ quote .Release.Namespace }}
+  labels: {{- include "lunfs.labels" . | nindent 4 }}
+spec:
+  hard: {pods: "10000"}
+  scopeSelector:
+    matchExpressions:
+      - {scopeName: PriorityClass, operator: In, values: [system-node-critical, system-cluster-critical]}
 {{- end }}
 {{- if .Values.metricsPort }}
 ---

@@ -1,4 +1,14 @@
+{{- define "lunfs.rules.openshift" }}
+{{- if .Values.openshift }}
+- apiGroups: [security.openshift.io]
+  resources: [securitycontextconstraints]
+  resourceNames: [privileged]
+  verbs: [use]
+{{- end }}
+{{- end }}
+
 {{- define "lunfs.rules.node.Role" }}
+{{- include "lunfs.rules.openshift" . }}
 - {apiGroups: [""], resources: [configmaps], resourceNames: [{{ .Release.Name }}-state], verbs: [get, patch]}
 {{- end }}
 
@@ -11,6 +21,7 @@
 
 {{- /* The controller's rules are those of its sidecars. The plugin itself does not use the API. */}}
 {{- define "lunfs.rules.controller.Role" }}
+{{- include "lunfs.rules.openshift" . }}
 - {apiGroups: [coordination.k8s.io], resources: [leases], verbs: [get, create, update]}
 {{- end }}
 
