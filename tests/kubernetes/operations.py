@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import subprocess
 import time
 from pathlib import Path
@@ -10,9 +11,7 @@ import failures
 import kube
 import sidecars
 from database import Database
-from kube import MIB, NODES, POOL, SHARE, Failure, Writer, kubectl, on, until
-
-RELEASED = "d7090fa5"
+from kube import MIB, NODES, POOL, SHARE, Pod, Writer, kubectl, on, until
 
 
 class Load:
@@ -121,25 +120,15 @@ def fenced() -> str:
 
 
 def copies() -> str:
-    """A snapshot of a busy database is refused or starts cleanly. Copies of a stopped one equal it."""
+    """The snapshot of a busy database has its commits. Copies of a stopped one equal it."""
     sidecars.provision("source", 256 * MIB, "ReadWriteOnce")
     database, plugin, handle = Database("source"), sidecars.controller(), sidecars.handle_of("source")
     database.client.start()
     database.await_commits()
     committed = database.rows()
-
-    def attempt() -> str:
-        try:
-            plugin.call("Controller/CreateSnapshot", name="running", source_volume_id=handle)
-        except Failure as failure:
-            if "changed during the copy" not in str(failure):
-                raise
-            return "refused, and taken once the client paused"
-        return "taken"
-
-    outcome = until("the snapshot has ended", attempt)
+    running = plugin.call("Controller/CreateSnapshot", name="running", source_volume_id=handle)
+    assert plugin.call("Controller/ListSnapshots", source_volume_id=handle) == {"entries": [running]}
     database.finish(moves=0)
-    plugin.retry("Controller/CreateSnapshot", name="running", source_volume_id=handle)
     sidecars.provision("recovered", 256 * MIB, volume_content_source={"snapshot": {"snapshot_id": "running"}})
     assert Database("recovered").rows() >= committed
     kubectl("delete", "deployments", "--all", "--cascade=foreground")
@@ -156,7 +145,7 @@ def copies() -> str:
     for name in ("running", "stopped"):
         plugin.call("Controller/DeleteSnapshot", snapshot_id=name)
     size = on("node1", f"{volumes} cd {handle}; echo $(find | wc -l) files of $(du -sm | cut -f1) MiB")
-    return f"the running server's snapshot was {outcome}; {size} took {seconds:.1f} s"
+    return f"{len(committed)} commits restored; {size} took {seconds:.1f} s"
 
 
 def settings() -> str:
@@ -182,8 +171,8 @@ def settings() -> str:
     until("node2 serves metrics", lambda: "lunfs_" in on("node1", "busybox wget -qO- 10.77.0.12:9745/metrics"))
     chart = ("lunfs", kube.REPOSITORY / "packaging/helm", "-n", "lunfs")
     optional = "image=x,device=/dev/x,snapshots=true,storageClass.parameters.uid=1000000"
-    rendered = kube.rig("helm", "template", *chart, "--set", optional)
-    assert "csi-snapshotter" in rendered and 'uid: "1000000"' in rendered
+    rendered = kube.rig("helm", "template", *chart, "--set", f"{optional},storageClass.parameters.pointInTime=false")
+    assert "csi-snapshotter" in rendered and 'uid: "1000000"' in rendered and 'pointInTime: "false"' in rendered
     reset = 'fencing.agentSecret="",fencing.methods=[],metricsPort=0'
     kube.rig("helm", "upgrade", *chart, "--reuse-values", "--set-json", reset)
     kube.await_driver()
@@ -192,18 +181,81 @@ def settings() -> str:
     return "HEALTHY with the agent of the Secret"
 
 
-def released() -> str:
-    """An upgrade from the chart and program of 0.2.0 disturbs no pod, and then enforces their access modes."""
-    build = [str(kube.REPOSITORY / "tests/runner/build-release"), RELEASED]
-    program = os.environ.get(f"LUNFS_{RELEASED.upper()}_BIN") or subprocess.check_output(build, text=True).strip()
-    subprocess.run(["strip", "-o", SHARE / RELEASED, Path(program)], check=True)
+def options() -> str:
+    """The chart applies the values for OpenShift and GKE, and its snapshot class is the driver's only default."""
+    group, is_default = "snapshot.storage.k8s.io", "snapshot.storage.kubernetes.io/is-default-class"
+    schema = {"openAPIV3Schema": {"type": "object", "x-kubernetes-preserve-unknown-fields": True}}
+    spec = {
+        "group": group,
+        "scope": "Cluster",
+        "names": {"kind": "VolumeSnapshotClass", "plural": "volumesnapshotclasses"},
+    }
+    spec["versions"] = [{"name": "v1", "served": True, "storage": True, "schema": schema}]
+    metadata = {"name": f"volumesnapshotclasses.{group}", "annotations": {"api-approved.kubernetes.io": "unapproved"}}
+    definition = {"apiVersion": "apiextensions.k8s.io/v1", "kind": "CustomResourceDefinition", "spec": spec}
+    kube.rig("kubectl", "create", "-f", "-", stdin=json.dumps(definition | {"metadata": metadata}))
+    until("the API has snapshot classes", lambda: kube.get("volumesnapshotclasses"))
+    kube.helm_upgrade(f"snapshots=true,sidecars.snapshotter={kube.BUSYBOX},openshift=true,priorityQuota=true")
+    kube.await_driver()
+    assert kube.get("volumesnapshotclass", "lunfs")["metadata"]["annotations"][is_default] == "true"
+    assert kube.get("-n", "lunfs", "resourcequota", "lunfs-critical-pods")
+    for account in ("node", "controller"):
+        rights = kubectl("auth", "can-i", "--list", "-n", "lunfs", f"--as=system:serviceaccount:lunfs:lunfs-{account}")
+        assert re.search(r"^securitycontextconstraints\S* .*\[privileged\] +\[use\]", rights, re.M), rights
+    own = {"apiVersion": f"{group}/v1", "kind": "VolumeSnapshotClass", "driver": kube.DRIVER}
+    metadata = {"name": "own", "annotations": {is_default: "true"}}
+    kube.rig("kubectl", "create", "-f", "-", stdin=json.dumps(own | {"metadata": metadata}))
+    kube.helm_upgrade("openshift=false,priorityQuota=false")
+    assert kube.get("volumesnapshotclass", "lunfs")["metadata"]["annotations"][is_default] == "false"
+    kube.helm_upgrade("snapshots=false")
+    kube.await_driver()
+    kubectl("delete", "crd", f"volumesnapshotclasses.{group}")
+    return "applied; the class yields to an operator's default"
+
+
+def install_release(commit: str) -> None:
+    build = [str(kube.REPOSITORY / "tests/runner/build-release"), commit]
+    program = os.environ.get(f"LUNFS_{commit.upper()}_BIN") or subprocess.check_output(build, text=True).strip()
+    subprocess.run(["strip", "-o", SHARE / commit, Path(program)], check=True)
     chart = kube.STATE / "released.tgz"
-    archive = ["git", "archive", "--prefix=lunfs/", "-o", str(chart), f"{RELEASED}:packaging/helm"]
+    archive = ["git", "archive", "--prefix=lunfs/", "-o", str(chart), f"{commit}:packaging/helm"]
     subprocess.run(archive, cwd=kube.REPOSITORY, check=True)
     kube.uninstall()
     on("node1", "blkdiscard --force /dev/shared")
-    kube.helm_upgrade(f"image={kube.new_image(SHARE / RELEASED)},device=/dev/shared,format=true", chart)
+    kube.helm_upgrade(f"image={kube.new_image(SHARE / commit)},device=/dev/shared,format=true", chart)
     kube.await_driver()
+
+
+def previous() -> str:
+    """An upgrade from 0.3.0 disturbs no pod, keeps its snapshots, and restores the umask below a running pod."""
+    install_release("56920390")
+    load = Load("previous")
+    sidecars.provision("keys", 16 * MIB)
+    pod = Pod("keys", "node1", "keys", runAsUser=1000, fsGroup=2000)
+    new_key = "umask 77; rm -f /data/key; echo secret >/data/key; stat -c %a /data/key"
+    assert pod.run(new_key) == "664"
+    sidecars.controller().retry("Controller/CreateSnapshot", name="old", source_volume_id=sidecars.handle_of("keys"))
+    kube.helm_upgrade(f"image={kube.new_image()}")
+    kube.await_driver()
+    until("the kubelet has published the volume again", lambda: pod.run(new_key) == "600")
+    assert not any(pod["status"]["containerStatuses"][0]["restartCount"] for pod in kube.get("pods")["items"])
+    plugin, committed = sidecars.controller(), load.database.rows()
+    plugin.retry("Controller/CreateSnapshot", name="new", source_volume_id=sidecars.handle_of("previous"))
+    assert [it["snapshot"]["snapshot_id"] for it in plugin.call("Controller/ListSnapshots")["entries"]] == [
+        "new",
+        "old",
+    ]
+    for name in ("new", "old"):
+        sidecars.provision(name, 256 * MIB, volume_content_source={"snapshot": {"snapshot_id": name}})
+        plugin.call("Controller/DeleteSnapshot", snapshot_id=name)
+    assert Database("new").rows() >= committed
+    assert Pod("old", "node2", "old", runAsUser=1000, fsGroup=2000).run(f"cat /data/key; {new_key}") == "secret\n600"
+    return load.finish(moves=0)
+
+
+def released() -> str:
+    """An upgrade from the chart and program of 0.2.0 disturbs no pod, and then enforces their access modes."""
+    install_release("d7090fa5")
     load = Load("released")
     kube.helm_upgrade(f"image={kube.new_image()}")
     kube.await_driver()

@@ -88,7 +88,8 @@ def protocol() -> str:
         (
             plugin,
             "Controller/ControllerGetCapabilities",
-            "CREATE_DELETE_VOLUME CREATE_DELETE_SNAPSHOT CLONE_VOLUME EXPAND_VOLUME SINGLE_NODE_MULTI_WRITER",
+            "CREATE_DELETE_VOLUME CREATE_DELETE_SNAPSHOT LIST_SNAPSHOTS CLONE_VOLUME EXPAND_VOLUME"
+            " SINGLE_NODE_MULTI_WRITER",
         ),
         (
             sidecars.node_plugin("node1"),

@@ -1,26 +1,39 @@
 //! Parses and checks the volume capability of a request: access mode, mount flags and group.
 
+use std::os::fd::OwnedFd;
+
 use rustix::fs::Gid;
 use rustix::mount::MountAttrFlags;
 use tonic::{Code, Status};
 
-use super::bind;
 use super::messages::VolumeCapability;
+use super::pool::OrStatus;
+use super::{bind, labels};
 
 /// All access modes of the specification are supported.
 const MODES: std::ops::RangeInclusive<i32> = 1..=7;
+const SINGLE_NODE_WRITER: i32 = 1;
 const SINGLE_NODE_READER_ONLY: i32 = 2;
 const MULTI_NODE_READER_ONLY: i32 = 3;
-const MULTI_NODE_SINGLE_WRITER: i32 = 4;
 const MULTI_NODE_MULTI_WRITER: i32 = 5;
 const SINGLE_NODE_SINGLE_WRITER: i32 = 6;
+const SINGLE_NODE_MULTI_WRITER: i32 = 7;
 
-pub(super) fn is_read_write_many(capability: &VolumeCapability) -> bool {
-    capability.access_mode.as_ref().is_some_and(|mode| mode.value == MULTI_NODE_MULTI_WRITER)
+/// The label with which a new volume records the further access modes of its claim.
+pub(super) fn label_of_modes(capabilities: &[VolumeCapability]) -> Option<&'static str> {
+    let modes = Vec::from_iter(capabilities.iter().filter_map(|it| Some(it.access_mode.as_ref()?.value)));
+    let (first, others) = modes.split_first()?;
+    let is_read_write_once = |mode: &i32| [SINGLE_NODE_WRITER, SINGLE_NODE_MULTI_WRITER].contains(mode);
+    if others.contains(&MULTI_NODE_MULTI_WRITER) {
+        Some(labels::SHARED)
+    } else {
+        (*first == MULTI_NODE_READER_ONLY && others.iter().any(is_read_write_once)).then_some(labels::WRITABLE)
+    }
 }
 
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Access {
+    /// The flags that do not follow from the mode.
     pub(super) flags: MountAttrFlags,
     mode: i32,
     /// The pod's fsGroup.
@@ -28,25 +41,40 @@ pub(super) struct Access {
 }
 
 impl Access {
-    /// Whether no other node may use the volume in this way meanwhile.
-    pub(super) const fn excludes_nodes(self) -> bool {
-        match self.mode {
-            MULTI_NODE_READER_ONLY | MULTI_NODE_MULTI_WRITER => false,
-            MULTI_NODE_SINGLE_WRITER => self.is_writable(),
-            _ => true,
-        }
+    /// The kubelet passes only the first access mode of a claim. This applies the most permissive one.
+    pub(super) fn widened(self, volume: &OwnedFd) -> tonic::Result<Self> {
+        let has = |label| labels::get(volume, label).map(|value| value.is_some()).or_status("read the volume");
+        let mode = match self.mode {
+            SINGLE_NODE_READER_ONLY | MULTI_NODE_MULTI_WRITER => self.mode,
+            _ if has(labels::SHARED)? => MULTI_NODE_MULTI_WRITER,
+            MULTI_NODE_READER_ONLY if has(labels::WRITABLE)? => SINGLE_NODE_MULTI_WRITER,
+            mode => mode,
+        };
+        Ok(Self { mode, ..self })
+    }
+
+    /// Whether no other node may use the volume in this way meanwhile. A reader is safe beside any writer.
+    pub(super) fn excludes_nodes(self) -> bool {
+        self.excludes_pods() || self.is_writable() && self.mode != MULTI_NODE_MULTI_WRITER
     }
 
     pub(super) const fn excludes_pods(self) -> bool {
         self.mode == SINGLE_NODE_SINGLE_WRITER
     }
 
-    pub(super) const fn shared(self) -> Self {
-        Self { mode: MULTI_NODE_MULTI_WRITER, ..self }
+    pub(super) fn shared(self) -> Self {
+        Self { flags: self.mount_flags(), mode: MULTI_NODE_MULTI_WRITER, ..self }
     }
 
-    pub(super) const fn is_writable(self) -> bool {
-        !self.flags.contains(MountAttrFlags::MOUNT_ATTR_RDONLY)
+    pub(super) fn mount_flags(self) -> MountAttrFlags {
+        match self.mode {
+            SINGLE_NODE_READER_ONLY | MULTI_NODE_READER_ONLY => self.flags | MountAttrFlags::MOUNT_ATTR_RDONLY,
+            _ => self.flags,
+        }
+    }
+
+    pub(super) fn is_writable(self) -> bool {
+        !self.mount_flags().contains(MountAttrFlags::MOUNT_ATTR_RDONLY)
     }
 
     /// `code` is the status for an unsupported capability. The specification requires a different one in each service.
@@ -60,10 +88,7 @@ impl Access {
         }
         let mode = capability.access_mode.as_ref().map(|mode| mode.value).filter(|mode| MODES.contains(mode));
         let mode = mode.ok_or_else(|| invalid("the access mode is missing or unknown"))?;
-        let mut flags = match mode {
-            SINGLE_NODE_READER_ONLY | MULTI_NODE_READER_ONLY => MountAttrFlags::MOUNT_ATTR_RDONLY,
-            _ => MountAttrFlags::empty(),
-        };
+        let mut flags = MountAttrFlags::empty();
         let options = mount.mount_flags.iter().flat_map(|list| list.split(',')).map(str::trim);
         for option in options.filter(|option| !["", "rw", "defaults"].contains(option)) {
             flags |= bind::flag(option).ok_or_else(|| {

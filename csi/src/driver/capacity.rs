@@ -1,14 +1,17 @@
 //! Chooses the size of a volume from the capacity range in a request.
 
+use std::os::fd::OwnedFd;
+
 use tonic::Status;
 
 use super::messages::CapacityRange;
+use super::pool::OrStatus;
 
 /// The largest block size, so that the quota needs no further rounding.
 const UNIT_BYTES: u64 = 4096;
 const DEFAULT_BYTES: u64 = 1 << 30;
 
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct SizeRange {
     pub(super) min_bytes: u64,
     pub(super) max_bytes: u64,
@@ -43,6 +46,11 @@ impl SizeRange {
             Ok(bytes)
         }
     }
+}
+
+pub(super) fn pool_bytes(root: &OwnedFd) -> tonic::Result<u64> {
+    let space = rustix::fs::fstatvfs(root).or_status("read the size of the pool")?;
+    Ok(space.f_blocks.saturating_mul(space.f_frsize))
 }
 
 /// The protocol's counts are signed.

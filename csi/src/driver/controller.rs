@@ -11,24 +11,26 @@ use rustix::io::Errno;
 use tonic::{Code, Status};
 use uuid::Uuid;
 
-use super::capability::{Access, is_read_write_many};
-use super::capacity::{SizeRange, signed};
-use super::copies::{self, Copies};
-use super::labels;
+use super::capability::{Access, label_of_modes};
+use super::capacity::{SizeRange, pool_bytes, signed};
+use super::copies::Copies;
+use super::copy::{self, Order};
 use super::messages::{
     CapabilitiesResponse, Confirmed, ControllerExpandVolumeRequest, ControllerExpandVolumeResponse,
-    CreateSnapshotRequest, CreateSnapshotResponse, CreateVolumeRequest, CreateVolumeResponse, Reference, Snapshot,
-    Timestamp, Topology, ValidateVolumeCapabilitiesRequest, ValidateVolumeCapabilitiesResponse, Volume,
-    VolumeCapability, VolumeContentSource,
+    CreateSnapshotRequest, CreateVolumeRequest, CreateVolumeResponse, ListSnapshotsRequest, ListSnapshotsResponse,
+    Reference, Snapshot, SnapshotMessage, Topology, ValidateVolumeCapabilitiesRequest,
+    ValidateVolumeCapabilitiesResponse, Volume, VolumeCapability, VolumeContentSource,
 };
-use super::parameters::{OF_SIDECARS, Parameters};
+use super::parameters::{OF_SIDECARS, POINT_IN_TIME, Parameters, is_point_in_time};
 use super::pool::{OrStatus, Pool, create_beneath, ignore, open_beneath};
 use super::trash::{self, TRASH, Trash};
 use super::volume_id::{ARCHIVE, SNAPSHOTS, VOLUMES, VolumeId};
 use super::workers::Workers;
+use super::{labels, snapshots};
 
 const CREATE_DELETE_VOLUME: i32 = 1;
 const CREATE_DELETE_SNAPSHOT: i32 = 5;
+const LIST_SNAPSHOTS: i32 = 6;
 const CLONE_VOLUME: i32 = 7;
 const EXPAND_VOLUME: i32 = 9;
 const SINGLE_NODE_MULTI_WRITER: i32 = 13;
@@ -55,17 +57,20 @@ impl Controller {
         CapabilitiesResponse::of(&[
             CREATE_DELETE_VOLUME,
             CREATE_DELETE_SNAPSHOT,
+            LIST_SNAPSHOTS,
             CLONE_VOLUME,
             EXPAND_VOLUME,
             SINGLE_NODE_MULTI_WRITER,
         ])
     }
 
-    pub(super) async fn create(&self, request: CreateVolumeRequest) -> tonic::Result<CreateVolumeResponse> {
+    pub(super) async fn create(
+        &self,
+        request: CreateVolumeRequest,
+        timeout: Option<Duration>,
+    ) -> tonic::Result<CreateVolumeResponse> {
         let mut parameters = Parameters::parse(&request.parameters)?;
-        if request.volume_capabilities.iter().skip(1).any(is_read_write_many) {
-            parameters.labels.insert(labels::SHARED, "true".to_owned());
-        }
+        parameters.labels.extend(label_of_modes(&request.volume_capabilities).map(|label| (label, "true".to_owned())));
         let volume_id = parameters.id_of(&request.name)?.to_string();
         check(required(&request.volume_capabilities)?)?;
         refuse_parameters(request.mutable_parameters.keys())?;
@@ -79,11 +84,13 @@ impl Controller {
         }
         let range = SizeRange::parse(&request.capacity_range.unwrap_or_default())?;
         let name = volume_id.clone();
+        if let Some(source) = source.clone() {
+            let is_point_in_time = is_point_in_time(&request.parameters)?;
+            let order = Order { source, parent: VOLUMES, name: name.clone(), size: Some(range), is_point_in_time };
+            self.copies.ensure(order, timeout).await?;
+        }
         let work = move |pool: &Pool| create(pool, &name, range, &parameters, source.as_ref());
-        let bytes = match content_source {
-            Some(_) => self.copies.run(&volume_id, work).await?,
-            None => self.workers.run(volume_id.clone(), work).await?,
-        };
+        let bytes = self.workers.run(volume_id.clone(), work).await?;
         tracing::info!(volume = volume_id, bytes, "created");
         let volume = Volume {
             capacity_bytes: signed(bytes),
@@ -121,19 +128,28 @@ impl Controller {
     pub(super) async fn create_snapshot(
         &self,
         request: CreateSnapshotRequest,
-    ) -> tonic::Result<CreateSnapshotResponse> {
+        timeout: Option<Duration>,
+    ) -> tonic::Result<SnapshotMessage> {
         let name = VolumeId::of_name(&request.name)?.to_string();
         let source = VolumeId::parse(&request.source_volume_id)?;
-        refuse_parameters(request.parameters.keys())?;
-        let snapshot = self.copies.run(&name.clone(), move |pool| snapshot(pool, name, &source)).await;
+        refuse_parameters(request.parameters.keys().filter(|key| *key != POINT_IN_TIME))?;
+        let is_point_in_time = is_point_in_time(&request.parameters)?;
+        let order =
+            Order { source: source.clone(), parent: SNAPSHOTS, name: name.clone(), size: None, is_point_in_time };
         // The snapshotter treats `ResourceExhausted` as work in progress, and would not let the user delete the
         // snapshot.
-        let snapshot = snapshot.map_err(|status| match status.code() {
+        self.copies.ensure(order, timeout).await.map_err(|status| match status.code() {
             Code::ResourceExhausted => Status::failed_precondition(status.message()),
             _ => status,
         })?;
+        let snapshot = self.workers.run(name.clone(), move |pool| snapshot(pool, name, &source)).await?;
         tracing::info!(snapshot = snapshot.snapshot_id, volume = snapshot.source_volume_id, "created");
-        Ok(CreateSnapshotResponse { snapshot: Some(snapshot) })
+        Ok(SnapshotMessage { snapshot: Some(snapshot) })
+    }
+
+    pub(super) async fn list_snapshots(&self, request: ListSnapshotsRequest) -> tonic::Result<ListSnapshotsResponse> {
+        // Lists do not exclude each other.
+        self.workers.run(format!("list {}", Uuid::new_v4()), move |pool| snapshots::list(pool, &request)).await
     }
 
     pub(super) async fn delete_snapshot(&self, request: Reference) -> tonic::Result<()> {
@@ -198,28 +214,20 @@ fn source_of(source: &VolumeContentSource) -> tonic::Result<VolumeId> {
 /// Opens a directory that this call or an earlier one has made from `source`.
 fn open_created(parent: &OwnedFd, name: &str, source: Option<&VolumeId>) -> tonic::Result<OwnedFd> {
     let directory = open_beneath(parent, name).or_status("open the new directory")?;
-    if labels::get(&directory, labels::SOURCE).or_status("read the new directory")? != source.map(copies::label_of) {
+    if labels::get(&directory, labels::SOURCE).or_status("read the new directory")? != source.map(copy::label_of) {
         return Err(Status::already_exists(format!("{name} exists with another source")));
     }
     Ok(directory)
 }
 
 fn snapshot(pool: &Pool, name: String, source: &VolumeId) -> tonic::Result<Snapshot> {
-    let snapshots = create_beneath(&pool.open_root()?, SNAPSHOTS).or_status("create the directory of the snapshots")?;
-    copies::ensure(pool, source, &snapshots, &name, u64::MAX)?;
-    fsync(&snapshots).or_status("sync the snapshot")?;
-    let directory = open_created(&snapshots, &name, Some(source))?;
-    let number = |label| labels::number(&directory, label).map(signed).or_status("read the snapshot");
-    Ok(Snapshot {
-        size_bytes: number(labels::SIZE)?,
-        snapshot_id: name,
-        source_volume_id: source.to_string(),
-        creation_time: Some(Timestamp { seconds: number(labels::TIME)? }),
-        ready_to_use: true,
-    })
+    let parent = open_beneath(pool.open_root()?, SNAPSHOTS).or_status("open the directory of the snapshots")?;
+    fsync(&parent).or_status("sync the snapshot")?;
+    snapshots::describe(&open_created(&parent, &name, Some(source))?, name, source).or_status("read the snapshot")
 }
 
-/// Creates a volume and returns its size. A directory without a quota is left from an interrupted call.
+/// Creates a volume, or completes a copy of `source`, and returns its size.
+/// A directory without a quota may be left from an interrupted call.
 fn create(
     pool: &Pool,
     name: &str,
@@ -232,9 +240,8 @@ fn create(
     // Create these now: a full pool could not create them, and so could not delete a volume.
     create_beneath(root, TRASH).and(create_beneath(root, ARCHIVE)).or_status("create the trash directory")?;
     let volumes = create_beneath(root, VOLUMES).or_status("create the directory of the volumes")?;
-    match source {
-        Some(source) => copies::ensure(pool, source, &volumes, name, bytes)?,
-        None => ignore(Errno::EXIST, rustix::fs::mkdirat(&volumes, name, Mode::RWXU)).or_status("create the volume")?,
+    if source.is_none() {
+        ignore(Errno::EXIST, rustix::fs::mkdirat(&volumes, name, Mode::RWXU)).or_status("create the volume")?;
     }
     let volume = open_created(&volumes, name, source)?;
     // From here on a final error code would make Kubernetes abandon the directory.
@@ -290,9 +297,4 @@ fn expand(pool: &Pool, id: &VolumeId, range: SizeRange) -> tonic::Result<u64> {
     // Set the quota even if it is unchanged: the change of an interrupted call may not be durable yet.
     quota::set(volume.as_fd(), bytes).or_status("set the directory quota")?;
     Ok(bytes)
-}
-
-fn pool_bytes(root: &OwnedFd) -> tonic::Result<u64> {
-    let space = rustix::fs::fstatvfs(root).or_status("read the size of the pool")?;
-    Ok(space.f_blocks.saturating_mul(space.f_frsize))
 }

@@ -1,146 +1,140 @@
-//! Makes clones and snapshots. A copy gets its name only when it is verified and durable, so a retry after any failure
-//! starts again.
+//! Runs clones and snapshots, which can outlast the calls that request them. A later call waits for the same copy.
 
 use std::collections::HashMap;
-use std::io;
-use std::os::fd::{AsFd, OwnedFd};
-use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use control::ExtendedCommand;
-use fuse_mount::quota::directory as quota;
+use control::copy::{BUSY_KEPT, State};
 use parking_lot::Mutex;
-use rustix::fs::RenameFlags;
-use rustix::io::Errno;
+use tokio::sync::{Semaphore, watch};
+use tokio::time::{Instant, timeout_at};
 use tonic::{Code, Status};
-use uuid::Uuid;
 
-use super::pool::{OrStatus, Pool, create_beneath, ignore, open_beneath};
-use super::trash::{self, Staging, Trash};
-use super::volume_id::{PRIVATE, VolumeId};
-use super::workers::Workers;
-use super::{copy, labels};
+use super::copy::{Attempt, Order};
+use super::pool::Pool;
+use super::trash::Trash;
 
-const FAILURES_MAX: usize = 1024;
+const THREADS_MAX: usize = 16;
+/// With more copies, the failures that no call has reported are dropped.
+const JOBS_MAX: usize = 1024;
+const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Runs copies, which can outlast the calls that request them.
+#[derive(Clone)]
+enum Job {
+    Queued,
+    Running { progress: String, at: Instant },
+    Ended(tonic::Result<()>),
+}
+
+#[derive(Clone)]
 pub(super) struct Copies {
-    workers: Workers,
+    pool: Arc<Pool>,
     trash: Trash,
-    /// The failures that no call has reported yet.
-    failures: Arc<Mutex<HashMap<String, Status>>>,
+    /// How long a call waits for a copy that makes no progress.
+    timeout: Duration,
+    threads: Arc<Semaphore>,
+    /// By the path of the copy. A failure stays until a call has reported it.
+    jobs: Arc<Mutex<HashMap<String, watch::Receiver<Job>>>>,
+    /// The copies whose source was too busy, and when they expire.
+    suspended: Arc<Mutex<HashMap<String, (Attempt, Instant)>>>,
 }
 
 impl Copies {
     pub(super) fn new(pool: Arc<Pool>, trash: Trash, timeout: Duration) -> Self {
-        Self { workers: Workers::new(pool, timeout), trash, failures: Arc::default() }
+        let threads = Arc::new(Semaphore::new(THREADS_MAX));
+        Self { pool, trash, timeout, threads, jobs: Arc::default(), suspended: Arc::default() }
     }
 
-    pub(super) async fn run<T: Send + 'static>(
-        &self,
-        name: &str,
-        work: impl FnOnce(&Pool) -> tonic::Result<T> + Send + 'static,
-    ) -> tonic::Result<T> {
-        let subject = format!("the copy to {name}");
-        let report = || self.failures.lock().remove(&subject).map_or(Ok(()), Err);
-        report()?;
-        let failures = Arc::clone(&self.failures);
-        let trash = self.trash.clone();
-        let key = subject.clone();
-        let record = move |status: &Status| {
-            trash.wake();
-            let mut failures = failures.lock();
-            if failures.len() >= FAILURES_MAX {
-                failures.clear();
+    /// Makes a copy unless it exists. While that makes progress, the call lasts almost as long as the caller's timeout.
+    pub(super) async fn ensure(&self, order: Order, caller_timeout: Option<Duration>) -> tonic::Result<()> {
+        let deadline = Instant::now() + caller_timeout.map_or(self.timeout, |timeout| timeout - timeout / 10);
+        let subject = format!("the copy of {} to {}", order.source, order.name);
+        let key = format!("{}/{}", order.parent, order.name);
+        let mut updates = self.join(&key, order);
+        loop {
+            let job = updates.borrow_and_update().clone();
+            let (progress, blocked_at) = match job {
+                Job::Queued => (format!("it waits for {THREADS_MAX} others"), None),
+                Job::Running { progress, at } => (progress, Some(at + self.timeout).filter(|at| *at <= deadline)),
+                Job::Ended(result) => {
+                    self.jobs.lock().retain(|_, other| !other.same_channel(&updates));
+                    return result;
+                }
+            };
+            match timeout_at(blocked_at.unwrap_or(deadline), updates.changed()).await {
+                Ok(changed) => {
+                    changed.map_err(|_| Status::internal(format!("{subject} has ended without a result")))?
+                }
+                Err(_) if blocked_at.is_some() => {
+                    let failure = format!("{subject} has made no progress for {} s", self.timeout.as_secs_f32());
+                    return Err(self.pool.with_health(Code::DeadlineExceeded, &failure));
+                }
+                Err(_) => return Err(Status::deadline_exceeded(format!("{subject} is in progress: {progress}"))),
             }
-            failures.insert(key, status.clone());
-        };
-        let result = self.workers.run(subject.clone(), |pool| work(pool).inspect_err(record)).await;
-        report().and(result)
-    }
-}
-
-/// The value of [`labels::SOURCE`].
-pub(super) fn label_of(source: &VolumeId) -> String {
-    source.path().display().to_string()
-}
-
-/// Copies `source` to `parent/name`, unless that exists. Refuses a source whose size exceeds `max_bytes`.
-pub(super) fn ensure(
-    pool: &Pool,
-    source: &VolumeId,
-    parent: &OwnedFd,
-    name: &str,
-    max_bytes: u64,
-) -> tonic::Result<()> {
-    match open_beneath(parent, name) {
-        Err(Errno::NOENT) => {}
-        result => return result.map(drop).or_status("open the copy"),
-    }
-    if Path::new("/").join(PRIVATE).starts_with(source.path()) {
-        return Err(Status::invalid_argument("the root of the pool cannot be copied into the pool"));
-    }
-    let root = pool.open_root()?;
-    let from = pool.open_volume(source)?;
-    let quota = quota::get(from.as_fd()).or_status("read the directory quota")?;
-    let [size_bytes, used_bytes] = match quota {
-        Some(quota) => [Ok(quota.limit_bytes), Ok(quota.used_bytes)],
-        None => [labels::SIZE, labels::USED].map(|label| labels::number(&from, label).or_status("read the source")),
-    };
-    let sizes @ [size_bytes, used_bytes] = [size_bytes?, used_bytes?];
-    if size_bytes > max_bytes {
-        return Err(Status::out_of_range(format!(
-            "the source has a size of {size_bytes} bytes; request at least that"
-        )));
-    }
-    copy::ensure_space(&root, used_bytes).or_status(&format!("copy {source}"))?;
-    let staging = Staging::enter(&root).or_status("prepare the copy")?;
-    let attempt = Uuid::new_v4().to_string();
-    let links = format!("{attempt}.links");
-    let first_daemon = pool.daemon_pid()?;
-    let complete = || {
-        fill(pool, source, &staging.directory, [&attempt, &links], sizes).or_status(&format!("copy {source}"))?;
-        // syncfs(2) does not wait before Linux 6.18.
-        let synced = pool.daemon()?.call_extended(ExtendedCommand::Sync);
-        synced.map_err(|error| Status::unavailable(format!("cannot sync the copy: {error}")))?;
-        if pool.daemon_pid()? != first_daemon {
-            return Err(Status::unavailable("the daemon was replaced, and may have lost a part of the copy"));
         }
-        // Another controller may have been faster.
-        let renamed = rustix::fs::renameat_with(&staging.directory, &attempt, parent, name, RenameFlags::NOREPLACE);
-        ignore(Errno::EXIST, renamed).or_status("name the copy")
-    };
-    let result = complete();
-    for leftover in [&attempt, &links] {
-        _ = trash::discard(&root, &staging.directory, leftover);
     }
-    result
-}
 
-fn fill(
-    pool: &Pool,
-    source: &VolumeId,
-    staging: &OwnedFd,
-    [name, links]: [&str; 2],
-    [size, used]: [u64; 2],
-) -> io::Result<()> {
-    // Each pass opens the source by name, because a deleted volume is moved to the trash and emptied there.
-    let open = || {
-        pool.open_volume(source).map_err(|status| match status.code() {
-            Code::NotFound => copy::changed(),
-            _ => io::Error::other(status.message()),
-        })
-    };
-    let target = create_beneath(staging, name)?;
-    let copied = copy::copy(&open()?, &target, &create_beneath(staging, links)?)?;
-    let time_s = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
-    if copy::digest(&open()?)? != copied {
-        return Err(copy::changed());
+    fn join(&self, key: &str, order: Order) -> watch::Receiver<Job> {
+        let mut jobs = self.jobs.lock();
+        if let Some(updates) = jobs.get(key) {
+            return updates.clone();
+        }
+        if jobs.len() >= JOBS_MAX {
+            jobs.retain(|_, job| !matches!(*job.borrow(), Job::Ended(_)));
+        }
+        let (sender, updates) = watch::channel(Job::Queued);
+        jobs.insert(key.to_owned(), updates.clone());
+        tokio::spawn(self.clone().run(key.to_owned(), order, sender));
+        updates
     }
-    trash::remove_tree(staging, links)?;
-    for (label, number) in [(labels::SIZE, size), (labels::USED, used), (labels::TIME, time_s)] {
-        labels::set(&target, label, &number.to_string())?;
+
+    async fn run(self, key: String, order: Order, updates: watch::Sender<Job>) {
+        let thread = self.threads.acquire().await;
+        let (copies, name, progress) = (self.clone(), key.clone(), updates.clone());
+        let result = tokio::task::spawn_blocking(move || copies.copy(name, order, &progress)).await;
+        let result = result.unwrap_or_else(|error| Err(Status::internal(error.to_string())));
+        drop(thread);
+        if result.is_ok() {
+            self.jobs.lock().remove(&key);
+        } else {
+            self.trash.wake();
+        }
+        updates.send_replace(Job::Ended(result));
+        if self.suspended.lock().contains_key(&key) {
+            tokio::time::sleep(BUSY_KEPT).await;
+            let expired =
+                Vec::from_iter(self.suspended.lock().extract_if(|_, (_, expires)| *expires <= Instant::now()));
+            tokio::task::spawn_blocking(move || drop(expired));
+        }
     }
-    Ok(labels::set(&target, labels::SOURCE, &label_of(source))?)
+
+    fn copy(&self, key: String, order: Order, updates: &watch::Sender<Job>) -> tonic::Result<()> {
+        let update = |progress| drop(updates.send_replace(Job::Running { progress, at: Instant::now() }));
+        update("it has just begun".to_owned());
+        let suspended = self.suspended.lock().remove(&key);
+        let attempt = match suspended.filter(|(attempt, _)| attempt.order == order) {
+            Some((attempt, _)) => Some(attempt),
+            None => Attempt::begin(&self.pool, order)?,
+        };
+        let Some(attempt) = attempt else { return Ok(()) };
+        let mut logged = Instant::now();
+        loop {
+            let report = attempt.step(&self.pool)?;
+            let progress = attempt.describe(&report);
+            if logged.elapsed() >= LOG_INTERVAL {
+                logged = Instant::now();
+                tracing::info!(copy = key, progress, "copying");
+            }
+            update(progress);
+            if let Some(failure) = attempt.busy(&report) {
+                self.suspended.lock().insert(key, (attempt, Instant::now() + BUSY_KEPT));
+                return Err(failure);
+            }
+            if let State::Complete { held_ms } = report.state {
+                tracing::info!(copy = key, files = report.inodes, read_bytes = report.read_bytes, held_ms, "copied");
+                let time_s = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
+                return attempt.finish(&self.pool, &report, time_s);
+            }
+        }
+    }
 }

@@ -1,183 +1,191 @@
-//! Copies a tree that pods may be changing, and verifies that the copy is a consistent point-in-time image.
-//!
-//! A second pass reads the tree again. If both passes have found the same names, inodes, change times and data, nothing
-//! changed between them. The data is compared because a store to a mapping changes no timestamp until its writeback.
+//! Has the daemon make one clone or snapshot. It gets its name only when it is complete and durable.
 
-use std::ffi::CStr;
-use std::fs::File;
-use std::io;
-use std::os::fd::OwnedFd;
-use std::os::unix::fs::FileExt;
+use std::os::fd::{AsFd, OwnedFd};
+use std::path::Path;
 
-use rustix::fs::{AtFlags, CWD, FileType, Gid, Mode, OFlags, SeekFrom, Stat, Timespec, Timestamps, Uid, XattrFlags};
+use control::ExtendedCommand;
+use control::copy::{NAME, Report, State};
+use fuse_mount::quota::directory as quota;
+use mounts::client::ControlError;
+use rustix::fs::RenameFlags;
 use rustix::io::Errno;
+use tonic::{Code, Status};
+use uuid::Uuid;
 
+use super::capacity::{SizeRange, pool_bytes};
 use super::labels;
-use super::pool::ignore;
-use super::tree::Inode;
+use super::pool::{OrStatus, Pool, create_beneath, ignore, open_beneath};
+use super::trash::{self, Staging};
+use super::volume_id::{PRIVATE, VolumeId};
 
-const BUFFER_BYTES: usize = 1 << 20;
-/// The free space is checked each time that this much has been written.
-const STEP_BYTES: u64 = 16 << 20;
-const INODE_BYTES: u64 = 4096;
-const RESERVE_MAX_BYTES: u64 = 1 << 30;
-/// The kernel's limit for a list of extended attributes, and for a value.
-const XATTR_MAX_BYTES: usize = 64 << 10;
+const MIB: u64 = 1 << 20;
+const NO_SPACE: &str = "the pool has too little free space; grow it";
 
-pub(super) fn changed() -> io::Error {
-    let message = "it changed during the copy; stop its writers, or take a backup with the application's own tools";
-    io::Error::new(io::ErrorKind::ResourceBusy, message)
+/// A request for a copy.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Order {
+    pub(super) source: VolumeId,
+    /// The directory of the copy, from the root of the pool, and its name there.
+    pub(super) parent: &'static str,
+    pub(super) name: String,
+    /// The size of the new volume. A snapshot has none.
+    pub(super) size: Option<SizeRange>,
+    pub(super) is_point_in_time: bool,
 }
 
-/// Fails unless `bytes` fit into the pool with a reserve of a twentieth of its size, up to [`RESERVE_MAX_BYTES`]. A
-/// full pool would fail the writes of all pods.
-pub(super) fn ensure_space(directory: &OwnedFd, bytes: u64) -> io::Result<()> {
-    let space = rustix::fs::fstatvfs(directory)?;
-    let [size, free] = [space.f_blocks, space.f_bavail].map(|blocks| blocks.saturating_mul(space.f_frsize));
-    if free < bytes.saturating_add(RESERVE_MAX_BYTES.min(size / 20)) {
-        return Err(io::Error::new(io::ErrorKind::StorageFull, "the pool has too little free space; grow it"));
-    }
-    Ok(())
+/// An unfinished copy. Dropping it moves its files to the trash, and blocks.
+pub(super) struct Attempt {
+    pub(super) order: Order,
+    root: OwnedFd,
+    source: OwnedFd,
+    /// The size of the source, if it has one, and the space that it uses. The latter is 0 if it is unknown.
+    size_bytes: Option<u64>,
+    used_bytes: u64,
+    max_bytes: u64,
+    staging: Staging,
+    /// The names in the staging directory of the daemon's scratch directory, and of the complete copy.
+    names: [String; 2],
+    scratch: OwnedFd,
+    daemon_pid: Option<u32>,
 }
 
-/// Fills the empty directory `target`, and returns a digest of the source as it was read. `links` is a scratch
-/// directory that records the files with several hard links, however many there are.
-pub(super) fn copy(source: &OwnedFd, target: &OwnedFd, links: &OwnedFd) -> io::Result<blake3::Hash> {
-    for acl in ["system.posix_acl_default", "system.posix_acl_access"] {
-        ignore(Errno::OPNOTSUPP, ignore(Errno::NODATA, rustix::fs::fremovexattr(target, acl)))?;
-    }
-    Pass::run(source, Some(Target { inode: &Inode::at(target, c".")?, links }))
-}
-
-/// The digest that [`copy`] would return now.
-pub(super) fn digest(source: &OwnedFd) -> io::Result<blake3::Hash> {
-    Pass::run(source, None)
-}
-
-#[derive(Clone, Copy)]
-struct Target<'a> {
-    inode: &'a Inode,
-    links: &'a OwnedFd,
-}
-
-struct Pass {
-    digest: blake3::Hasher,
-    buffer: Vec<u8>,
-    unchecked_bytes: u64,
-}
-
-fn version(stat: &Stat) -> String {
-    format!("{} {} {} {}.{}/", stat.st_ino, stat.st_size, stat.st_nlink, stat.st_ctime, stat.st_ctime_nsec)
-}
-
-impl Pass {
-    fn run(source: &OwnedFd, target: Option<Target<'_>>) -> io::Result<blake3::Hash> {
-        let mut pass = Self { digest: blake3::Hasher::new(), buffer: vec![0; BUFFER_BYTES], unchecked_bytes: 0 };
-        pass.visit(&Inode::at(source, c".")?, target)?;
-        Ok(pass.digest.finalize())
-    }
-
-    fn charge(&mut self, target: &Inode, bytes: u64) -> io::Result<()> {
-        self.unchecked_bytes += bytes;
-        if self.unchecked_bytes < STEP_BYTES {
-            return Ok(());
+impl Drop for Attempt {
+    fn drop(&mut self) {
+        for name in &self.names {
+            _ = trash::discard(&self.root, &self.staging.directory, name);
         }
-        ensure_space(&target.fd, std::mem::take(&mut self.unchecked_bytes))
     }
+}
 
-    fn visit(&mut self, source: &Inode, target: Option<Target<'_>>) -> io::Result<()> {
-        match source.kind() {
-            FileType::RegularFile => self.read(source, target.map(|it| it.inode))?,
-            FileType::Directory => source.for_each_child(|name, child| {
-                self.digest.update(name.to_bytes_with_nul());
-                let Some(parent) = target else { return self.visit(child, None) };
-                self.charge(parent.inode, INODE_BYTES)?;
-                let created = create(child, parent, name)?;
-                self.visit(child, created.as_ref().map(|inode| Target { inode, ..parent }))
-            })?,
-            _ => {}
+/// The value of [`labels::SOURCE`].
+pub(super) fn label_of(source: &VolumeId) -> String {
+    source.path().display().to_string()
+}
+
+fn inode_of(directory: &OwnedFd) -> tonic::Result<u64> {
+    Ok(rustix::fs::fstat(directory).or_status("read a directory")?.st_ino)
+}
+
+impl Attempt {
+    /// `None`: the copy exists.
+    pub(super) fn begin(pool: &Pool, order: Order) -> tonic::Result<Option<Self>> {
+        let root = pool.open_root()?;
+        match open_beneath(&root, format!("{}/{}", order.parent, order.name)) {
+            Err(Errno::NOENT) => {}
+            result => return result.map(|_| None).or_status("open the copy"),
         }
-        // The attributes come after the entries, which would inherit a default ACL and change the times.
-        target.map_or(Ok(()), |target| self.copy_attributes(source, target.inode))?;
-        self.digest.update(version(&source.stat).as_bytes());
-        ensure_unchanged(source)
+        if Path::new("/").join(PRIVATE).starts_with(order.source.path()) {
+            return Err(Status::invalid_argument("the root of the pool cannot be copied into the pool"));
+        }
+        let max_bytes = order.size.map_or(Ok(u64::MAX), |range| range.choose(pool_bytes(&root)?))?;
+        let source = pool.open_volume(&order.source)?;
+        let label = |label| labels::number(&source, label).or_status("read the source");
+        let (size_bytes, used_bytes) = match quota::get(source.as_fd()).or_status("read the directory quota")? {
+            Some(quota) => (quota.limit_bytes, quota.used_bytes),
+            None => (label(labels::SIZE)?, label(labels::USED)?),
+        };
+        if size_bytes > max_bytes {
+            return Err(Status::out_of_range(format!(
+                "the source has a size of {size_bytes} bytes; request at least that"
+            )));
+        }
+        let space = rustix::fs::fstatvfs(&root).or_status("read the size of the pool")?;
+        if used_bytes > space.f_bavail.saturating_mul(space.f_frsize) {
+            return Err(Status::resource_exhausted(format!("cannot copy {}: {NO_SPACE}", order.source)));
+        }
+        let daemon_pid = pool.daemon_pid()?;
+        let staging = Staging::enter(&root).or_status("prepare the copy")?;
+        let names = [(); 2].map(|()| Uuid::new_v4().to_string());
+        let scratch = create_beneath(&staging.directory, &names[0]).or_status("prepare the copy")?;
+        let size_bytes = Some(size_bytes).filter(|bytes| *bytes > 0);
+        Ok(Some(Self { order, root, source, size_bytes, used_bytes, max_bytes, staging, names, scratch, daemon_pid }))
     }
 
-    fn read(&mut self, source: &Inode, target: Option<&Inode>) -> io::Result<()> {
-        let from = File::from(source.open(OFlags::RDONLY)?);
-        let size = source.stat.st_size.unsigned_abs();
-        let to = target.map(|it| it.open(OFlags::WRONLY).map(File::from)).transpose()?;
-        let mut offset = 0;
-        while offset < size {
-            let data = rustix::fs::seek(&from, SeekFrom::Data(offset));
-            let extent = match data.and_then(|start| Ok(start..rustix::fs::seek(&from, SeekFrom::Hole(start))?)) {
-                Err(Errno::NXIO) => break,
-                extent => extent?,
-            };
-            for start in extent.clone().step_by(BUFFER_BYTES) {
-                let len = usize::try_from(extent.end - start).map_or(BUFFER_BYTES, |len| len.min(BUFFER_BYTES));
-                let read = from.read_exact_at(&mut self.buffer[..len], start);
-                let data = &self.buffer[..len];
-                ensure_unchanged(source).and(read)?;
-                self.digest.update(&start.to_le_bytes()).update(data);
-                to.iter().try_for_each(|to| to.write_all_at(data, start))?;
-                target.map_or(Ok(()), |target| self.charge(target, len as u64))?;
+    /// Copies for about a second.
+    pub(super) fn step(&self, pool: &Pool) -> tonic::Result<Report> {
+        let source = inode_of(&self.source)?;
+        let scratch = inode_of(&self.scratch)?;
+        let command = ExtendedCommand::CopyTree { source, scratch, is_point_in_time: self.order.is_point_in_time };
+        let reply = pool.daemon()?.call_extended(command);
+        // A deleted volume is moved to the trash before it is emptied.
+        if inode_of(&pool.open_volume(&self.order.source)?)? != source {
+            return Err(Status::not_found(format!("{} was replaced during the copy", self.order.source)));
+        }
+        let report = serde_json::from_value::<Report>(reply.map_err(|error| self.explain(&error))?);
+        let report = report.map_err(|error| Status::internal(format!("cannot read the daemon's reply: {error}")))?;
+        if self.size_bytes.is_none() && report.used_bytes > self.max_bytes {
+            return Err(Status::out_of_range(format!(
+                "the source uses more than the requested {} bytes; request more than 'du' shows for it",
+                self.max_bytes
+            )));
+        }
+        Ok(report)
+    }
+
+    fn explain(&self, error: &ControlError) -> Status {
+        let (code, cause) = match error {
+            _ if error.is_unknown_command() => (Code::Unavailable, "the agent has not upgraded the pool's daemon yet"),
+            ControlError::Refused { errno, message } => match *errno {
+                libc::ENOSPC => (Code::ResourceExhausted, NO_SPACE),
+                libc::EDQUOT => (Code::ResourceExhausted, message.as_str()),
+                libc::EFBIG => (Code::FailedPrecondition, "it has more than four million files"),
+                libc::EEXIST => (Code::Unavailable, "the daemon has lost the unfinished copy; a retry begins again"),
+                libc::EINVAL | libc::EOPNOTSUPP => (Code::InvalidArgument, message.as_str()),
+                _ => (Code::Unavailable, message.as_str()),
+            },
+            _ => (Code::Unavailable, "the daemon has stopped; a retry begins again"),
+        };
+        Status::new(code, format!("cannot copy {}: {cause}", self.order.source))
+    }
+
+    pub(super) fn describe(&self, report: &Report) -> String {
+        let total = if self.used_bytes > 0 { format!(" of {}", self.used_bytes.div_ceil(MIB)) } else { String::new() };
+        format!("{} files and {}{total} MiB so far", report.inodes, report.used_bytes / MIB)
+    }
+
+    /// The error for a report of [`State::Busy`].
+    pub(super) fn busy(&self, report: &Report) -> Option<Status> {
+        let State::Busy { path, was_held } = &report.state else { return None };
+        let cause = if *was_held {
+            "changes too fast for a pause of 1.5 s"
+        } else {
+            "has changed, and a node cannot pause its writers: it runs an older release, or is joining or failing"
+        };
+        Some(Status::failed_precondition(format!(
+            "cannot copy {} at one moment: '{path}' {cause}. A retry copies only the changes. Slow down or stop its \
+             writers, or use their backup mode and a class with pointInTime: \"false\"",
+            self.order.source
+        )))
+    }
+
+    /// Labels the complete copy, and gives it its name. `time_s` is its moment.
+    pub(super) fn finish(self, pool: &Pool, report: &Report, time_s: u64) -> tonic::Result<()> {
+        let staging = &self.staging.directory;
+        let [scratch, name] = &self.names;
+        // A source without a size leaves some room in a volume of the size that its copy reports.
+        let size_bytes = self.size_bytes.unwrap_or((report.used_bytes / MIB + 2) * MIB);
+        let label = || {
+            rustix::fs::renameat(&self.scratch, NAME, staging, name)?;
+            trash::remove_tree(staging, scratch)?;
+            let copy = open_beneath(staging, name)?;
+            labels::OF_CLAIM.iter().try_for_each(|label| labels::remove(&copy, label))?;
+            for (label, number) in
+                [(labels::SIZE, size_bytes), (labels::USED, report.used_bytes), (labels::TIME, time_s)]
+            {
+                labels::set(&copy, label, &number.to_string())?;
             }
-            offset = extent.end.max(offset + 1);
+            labels::set(&copy, labels::SOURCE, &label_of(&self.order.source))?;
+            create_beneath(&self.root, self.order.parent)
+        };
+        let parent = label().or_status("label the copy")?;
+        // syncfs(2) does not wait before Linux 6.18.
+        let synced = pool.daemon()?.call_extended(ExtendedCommand::Sync);
+        synced.map_err(|error| Status::unavailable(format!("cannot sync the copy: {error}")))?;
+        if pool.daemon_pid()? != self.daemon_pid {
+            return Err(Status::unavailable("the daemon was replaced, and may have lost a part of the copy"));
         }
-        to.filter(|_| offset < size).map_or(Ok(()), |to| to.set_len(size))
+        // Another controller may have been faster.
+        let renamed = rustix::fs::renameat_with(staging, name, &parent, &self.order.name, RenameFlags::NOREPLACE);
+        ignore(Errno::EXIST, renamed).or_status("name the copy")
     }
-
-    fn copy_attributes(&mut self, source: &Inode, target: &Inode) -> io::Result<()> {
-        let stat = &source.stat;
-        let from = source.path();
-        let to = target.path();
-        // chown(2) comes first, because it clears the setuid bit and capabilities.
-        rustix::fs::chown(&to, Some(Uid::from_raw(stat.st_uid)), Some(Gid::from_raw(stat.st_gid)))?;
-        let (names, value) = self.buffer[..2 * XATTR_MAX_BYTES].split_at_mut(XATTR_MAX_BYTES);
-        let len = rustix::fs::listxattr(&from, &mut *names)?;
-        let is_copied = |name: &&[u8]| !name.is_empty() && !name.starts_with(labels::PREFIX.as_bytes());
-        for name in names[..len].split(|byte| *byte == 0).filter(is_copied) {
-            let len = rustix::fs::getxattr(&from, name, &mut *value)?;
-            match rustix::fs::setxattr(&to, name, &value[..len], XattrFlags::empty()) {
-                // The SELinux label is that of the whole mount.
-                Err(Errno::OPNOTSUPP) if name == b"security.selinux" => {}
-                result => result?,
-            }
-        }
-        if source.kind() != FileType::Symlink {
-            rustix::fs::chmod(&to, source.mode())?;
-        }
-        let [last_access, last_modification] =
-            [(stat.st_atime, stat.st_atime_nsec), (stat.st_mtime, stat.st_mtime_nsec)]
-                .map(|(tv_sec, nanoseconds)| Timespec { tv_sec, tv_nsec: nanoseconds.try_into().unwrap_or(0) });
-        Ok(rustix::fs::utimensat(CWD, &to, &Timestamps { last_access, last_modification }, AtFlags::empty())?)
-    }
-}
-
-fn ensure_unchanged(inode: &Inode) -> io::Result<()> {
-    if version(&rustix::fs::fstat(&inode.fd)?) == version(&inode.stat) { Ok(()) } else { Err(changed()) }
-}
-
-/// Creates an empty inode like `source`. `None`: `source` was copied already, and `name` is a hard link to that copy.
-fn create(source: &Inode, parent: Target<'_>, name: &CStr) -> io::Result<Option<Inode>> {
-    let directory = &parent.inode.fd;
-    let number = source.stat.st_ino.to_string();
-    let is_linked = source.stat.st_nlink > 1 && source.kind() != FileType::Directory;
-    // readdir can return a name twice if it is replaced meanwhile.
-    let explain = |error| if error == Errno::EXIST { changed() } else { io::Error::from(error) };
-    match is_linked.then(|| rustix::fs::linkat(parent.links, &number, directory, name, AtFlags::empty())) {
-        None | Some(Err(Errno::NOENT)) => {}
-        Some(result) => return result.map(|()| None).map_err(explain),
-    }
-    match source.kind() {
-        FileType::Directory => rustix::fs::mkdirat(directory, name, Mode::RWXU),
-        FileType::Symlink => rustix::fs::symlinkat(rustix::fs::readlinkat(&source.fd, "", [])?, directory, name),
-        kind => rustix::fs::mknodat(directory, name, kind, Mode::RWXU, source.stat.st_rdev),
-    }
-    .map_err(explain)?;
-    if is_linked {
-        rustix::fs::linkat(directory, name, parent.links, &number, AtFlags::empty())?;
-    }
-    Ok(Some(Inode::at(directory, name)?))
 }

@@ -18,7 +18,6 @@ use rustix::io::Errno;
 use tonic::Status;
 
 use super::capability::Access;
-use super::labels;
 use super::pool::{OrStatus, Pool, ignore};
 use crate::status;
 
@@ -44,7 +43,7 @@ impl Holders {
 
     /// Locks the volume, if `access` is exclusive. Blocks.
     pub(super) fn lock(&self, volume: &OwnedFd, target: &Path, access: Access) -> tonic::Result<Option<PublishGuard>> {
-        if !access.excludes_nodes() || labels::get(volume, labels::SHARED).or_status("read the volume")?.is_some() {
+        if !access.excludes_nodes() {
             return Ok(None);
         }
         let holder = holder_of(target);
@@ -59,9 +58,10 @@ impl Holders {
         match self.pool.daemon()?.call_extended(ExtendedCommand::LockDirectory { inode, holder, is_sole }) {
             Ok(_) => Ok(Some(call)),
             Err(ControlError::Refused { errno: libc::EBUSY, message }) => Err(Status::failed_precondition(format!(
-                "the volume's first access mode admits one {}, and {message}; it is free once that pod has ended or its node \
-                 is fenced. A Deployment needs the strategy Recreate",
-                if is_sole { "pod" } else { "node" }
+                "the volume's access mode admits one {}, and {message}; it is free once that pod has ended or its node \
+                 is fenced. A Deployment needs the strategy Recreate{}",
+                if is_sole { "pod" } else { "writing node" },
+                if is_sole { "" } else { "; a reader needs 'readOnly: true' beside its claimName" }
             ))),
             Err(error) if error.is_unknown_command() => {
                 Err(Status::unavailable("cannot lock the volume until the agent has upgraded the pool's daemon"))

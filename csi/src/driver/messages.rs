@@ -146,10 +146,31 @@ pub(crate) struct CreateSnapshotRequest {
     pub(crate) parameters: BTreeMap<String, String>,
 }
 
+/// `CreateSnapshotResponse`, and an entry of a list.
 #[derive(Clone, PartialEq, Message)]
-pub(crate) struct CreateSnapshotResponse {
+pub(crate) struct SnapshotMessage {
     #[prost(message, optional, tag = "1")]
     pub(crate) snapshot: Option<Snapshot>,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub(crate) struct ListSnapshotsRequest {
+    #[prost(int32, tag = "1")]
+    pub(crate) max_entries: i32,
+    #[prost(string, tag = "2")]
+    pub(crate) starting_token: String,
+    #[prost(string, tag = "3")]
+    pub(crate) source_volume_id: String,
+    #[prost(string, tag = "4")]
+    pub(crate) snapshot_id: String,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub(crate) struct ListSnapshotsResponse {
+    #[prost(message, repeated, tag = "1")]
+    pub(crate) entries: Vec<SnapshotMessage>,
+    #[prost(string, tag = "2")]
+    pub(crate) next_token: String,
 }
 
 #[derive(Clone, PartialEq, Message)]

@@ -16,6 +16,7 @@ mod parameters;
 mod pool;
 mod registration;
 mod server;
+mod snapshots;
 mod trash;
 mod tree;
 mod volume_id;

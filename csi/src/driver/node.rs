@@ -104,18 +104,30 @@ impl NodeService {
         Ok((pool?, demand))
     }
 
-    /// Whether an existing mount still works. Also takes the directory lock, which an older version may have omitted.
-    async fn confirm(&self, target: &Path, access: Access) -> tonic::Result<bool> {
+    /// Whether an existing mount with `flags` still works. Also takes the directory lock and corrects the fsGroup,
+    /// which an older version may have omitted.
+    async fn confirm(&self, target: &Path, access: Access, flags: MountAttrFlags) -> tonic::Result<bool> {
         let holders = Arc::clone(&self.holders);
         let path = target.to_owned();
         let confirm = move |_: &Pool| {
             if status::is_stale(&path) {
-                return Ok(false);
+                return Ok(Ok(false));
             }
             let volume = rustix::fs::open(&path, OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty());
-            holders.lock(&volume.or_status("open the target path")?, &path, access).map(|_| true)
+            let volume = volume.or_status("open the target path")?;
+            let mut access = access.widened(&volume)?;
+            // An older version may have applied only the first access mode, and so have made the mount read-only.
+            access.flags = flags;
+            if access.mount_flags() != flags {
+                return Ok(Err(other_mount()));
+            }
+            holders.lock(&volume, &path, access)?;
+            if access.group.is_some() && access.is_writable() {
+                group::restore_umask(&volume).or_status("correct the fsGroup")?;
+            }
+            Ok(Ok(true))
         };
-        self.observers.run(format!("the mount on {}", target.display()), confirm).await.map_err(transient)
+        self.observers.run(format!("the mount on {}", target.display()), confirm).await.map_err(transient)?
     }
 
     /// Mounts a volume on its target path. The kubelet repeats this call for running pods, which replaces dead and
@@ -139,10 +151,13 @@ impl NodeService {
         }
         let old = mount_at(&target)?;
         let is_requested = |mount: &Mount, root: &Path| {
-            mount.fs == pool.fs && shows(root, &id) && bind::flags_of(mount) == access.flags
+            mount.fs == pool.fs
+                && shows(root, &id)
+                && [access.flags, access.mount_flags()].contains(&bind::flags_of(mount))
         };
         match &old {
-            Some((mount, root)) if is_requested(mount, root) && !self.confirm(&target, access).await? => {}
+            Some((mount, root))
+                if is_requested(mount, root) && !self.confirm(&target, access, bind::flags_of(mount)).await? => {}
             Some((mount, root)) if is_requested(mount, root) => {
                 if *root != id.path() {
                     // A container runtime cannot bind a dropped dentry. A lookup restores it.
@@ -155,9 +170,7 @@ impl NodeService {
                 return Ok(());
             }
             Some((mount, root)) if mount.fs == pool.fs || !shows(root, &id) || !is_dead(mount) => {
-                return Err(Status::already_exists(
-                    "the target path has another mount, or this volume with other flags",
-                ));
+                return Err(other_mount());
             }
             _ => {}
         }
@@ -165,6 +178,7 @@ impl NodeService {
         let path = target.clone();
         let prepare = move |pool: &Pool| {
             let volume = pool.open_volume(&id)?;
+            let access = access.widened(&volume)?;
             Ok((holders.lock(&volume, &path, access)?, prepare(&volume, access)?))
         };
         let prepared = self.publishers.run(request.target_path, prepare).await;
@@ -260,6 +274,10 @@ fn transient(status: Status) -> Status {
     Status::unavailable(status.message())
 }
 
+fn other_mount() -> Status {
+    Status::already_exists("the target path has another mount, or this volume with other flags")
+}
+
 fn mount_at(target: &Path) -> tonic::Result<Option<(Mount, PathBuf)>> {
     bind::at(target).or_status("read the mount table")
 }
@@ -277,7 +295,7 @@ fn prepare(volume: &OwnedFd, access: Access) -> tonic::Result<Detached> {
     if let Some(group) = access.group.filter(|_| access.is_writable()) {
         group::apply(volume, group).or_status("apply the fsGroup")?;
     }
-    Detached::new(volume, access.flags).or_status("create a bind mount (needs Linux 5.12)")
+    Detached::new(volume, access.mount_flags()).or_status("create a bind mount (needs Linux 5.12)")
 }
 
 fn usage(space: &StatVfs) -> Vec<VolumeUsage> {

@@ -1,4 +1,4 @@
-//! The parameters of a StorageClass.
+//! The parameters of a StorageClass and of a VolumeSnapshotClass.
 
 use std::collections::BTreeMap;
 use std::os::fd::OwnedFd;
@@ -12,6 +12,14 @@ use super::volume_id::VolumeId;
 
 /// The prefix of the parameters that the sidecars add.
 pub(super) const OF_SIDECARS: &str = "csi.storage.k8s.io/";
+pub(super) const POINT_IN_TIME: &str = "pointInTime";
+
+/// Whether a copy must show one moment.
+pub(super) fn is_point_in_time(given: &BTreeMap<String, String>) -> tonic::Result<bool> {
+    let value = given.get(POINT_IN_TIME).map_or("true", String::as_str);
+    let invalid = format!("parameter '{POINT_IN_TIME}' is '{value:.64}': expected 'true' or 'false'");
+    value.parse().map_err(|_| Status::invalid_argument(invalid))
+}
 
 #[derive(Debug, Default)]
 pub(super) struct Parameters {
@@ -41,10 +49,15 @@ impl Parameters {
                 ("onDelete", "delete") => {}
                 ("onDelete", "archive") => _ = all.labels.insert(labels::ARCHIVE, "true".to_owned()),
                 ("onDelete", _) => return Err(invalid("expected 'delete' or 'archive'")),
+                (POINT_IN_TIME, _) => _ = is_point_in_time(given)?,
                 ("csi.storage.k8s.io/pvc/name", _) => _ = all.labels.insert(labels::CLAIM, value.clone()),
                 ("csi.storage.k8s.io/pvc/namespace", _) => _ = all.labels.insert(labels::NAMESPACE, value.clone()),
                 _ if key.starts_with(OF_SIDECARS) => {}
-                _ => return Err(invalid("this driver takes only uid, gid, mode, directoryName and onDelete")),
+                _ => {
+                    return Err(invalid(
+                        "this driver takes only uid, gid, mode, directoryName, onDelete and pointInTime",
+                    ));
+                }
             }
         }
         Ok(all)

@@ -1,7 +1,7 @@
 //! Opens directories of the pool. No path leaves the pool, and a bare mount point is never mistaken for it.
 
 use std::io;
-use std::io::ErrorKind::{QuotaExceeded, ResourceBusy, StorageFull, TooManyLinks};
+use std::io::ErrorKind::{QuotaExceeded, StorageFull, TooManyLinks};
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::{Path, PathBuf};
 
@@ -72,6 +72,11 @@ impl Pool {
         }
     }
 
+    /// The error of a call that has waited for the pool.
+    pub(super) fn with_health(&self, code: Code, failure: &str) -> Status {
+        Status::new(code, format!("{failure}; {}; see 'lunfs status'", self.condition().message))
+    }
+
     fn not_mounted(&self) -> Status {
         Status::unavailable(status::not_mounted(&self.point))
     }
@@ -111,7 +116,6 @@ impl<T, E: Into<io::Error>> OrStatus<T> for Result<T, E> {
             let error = error.into();
             let code = match Errno::from_io_error(&error) {
                 _ if matches!(error.kind(), StorageFull | QuotaExceeded | TooManyLinks) => Code::ResourceExhausted,
-                _ if error.kind() == ResourceBusy => Code::FailedPrecondition,
                 // The change may have taken effect. This code makes Kubernetes retry until it knows.
                 Some(Errno::IO | Errno::NOTCONN | Errno::CONNABORTED | Errno::STALE | Errno::INTR) => Code::Unavailable,
                 _ => Code::Internal,

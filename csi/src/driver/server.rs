@@ -6,6 +6,7 @@ use std::os::unix::fs::{FileTypeExt, MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::task::Poll;
+use std::time::Duration;
 
 use anyhow::Context;
 use hyper::body::Incoming;
@@ -89,14 +90,16 @@ pub(super) async fn serve(socket: &Socket, identity: Identity, service: Service)
 async fn route(identity: &Identity, service: &Service, call: Request<Incoming>) -> Response<Body> {
     use Service::{Controller as C, Node as N};
     let path = call.uri().path().to_owned();
+    let timeout = call.headers().get("grpc-timeout").and_then(|value| parse_timeout(value.to_str().ok()?));
     let response = match (path.strip_prefix("/csi.v1.").unwrap_or_default(), service) {
         ("Identity/GetPluginInfo", _) => constant(call, identity.info()).await,
         ("Identity/GetPluginCapabilities", _) => constant(call, Identity::capabilities()).await,
         ("Identity/Probe", _) => constant(call, identity.probe()).await,
         ("Controller/ControllerGetCapabilities", C(_)) => constant(call, Controller::capabilities()).await,
-        ("Controller/CreateVolume", C(it)) => unary(call, |request| it.create(request)).await,
+        ("Controller/CreateVolume", C(it)) => unary(call, |request| it.create(request, timeout)).await,
         ("Controller/DeleteVolume", C(it)) => unary(call, |request| it.delete(request)).await,
-        ("Controller/CreateSnapshot", C(it)) => unary(call, |request| it.create_snapshot(request)).await,
+        ("Controller/CreateSnapshot", C(it)) => unary(call, |request| it.create_snapshot(request, timeout)).await,
+        ("Controller/ListSnapshots", C(it)) => unary(call, |request| it.list_snapshots(request)).await,
         ("Controller/DeleteSnapshot", C(it)) => unary(call, |request| it.delete_snapshot(request)).await,
         ("Controller/ControllerExpandVolume", C(it)) => unary(call, |request| it.expand(request)).await,
         ("Controller/ValidateVolumeCapabilities", C(it)) => unary(call, |request| it.validate(request)).await,
@@ -111,6 +114,21 @@ async fn route(identity: &Identity, service: &Service, call: Request<Incoming>) 
         tracing::warn!(method = path, code = i32::from(status.code()), error = status.message(), "call failed");
     }
     response
+}
+
+/// gRPC gives a timeout as up to eight digits and a unit.
+fn parse_timeout(text: &str) -> Option<Duration> {
+    let (count, unit) = text.split_at_checked(text.len().checked_sub(1).filter(|digits| *digits <= 8)?)?;
+    let unit = match unit {
+        "H" => Duration::from_hours(1),
+        "M" => Duration::from_mins(1),
+        "S" => Duration::from_secs(1),
+        "m" => Duration::from_millis(1),
+        "u" => Duration::from_micros(1),
+        "n" => Duration::from_nanos(1),
+        _ => return None,
+    };
+    unit.checked_mul(count.parse().ok()?)
 }
 
 async fn constant(call: Request<Incoming>, reply: impl Message + Clone + 'static) -> Response<Body> {
@@ -147,5 +165,24 @@ where
 
     fn call(&mut self, request: tonic::Request<In>) -> F {
         self.0(request.into_inner())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    proptest! {
+        #![proptest_config(crate::seeded())]
+
+        #[test]
+        fn a_timeout_has_up_to_eight_digits_and_a_unit(count in "[09é-]{0,10}", unit in "[Smxé]") {
+            let number = count.parse::<u64>().ok().filter(|_| count.len() <= 8);
+            let unit_ms = match unit.as_str() { "S" => Some(1000), "m" => Some(1), _ => None };
+            let expected = number.zip(unit_ms).map(|(number, unit_ms)| number * unit_ms);
+            prop_assert_eq!(parse_timeout(&format!("{count}{unit}")), expected.map(Duration::from_millis));
+        }
     }
 }

@@ -38,13 +38,17 @@ impl Inode {
         format!("/proc/self/fd/{}", self.fd.as_raw_fd())
     }
 
-    pub(super) fn open(&self, access: OFlags) -> Result<OwnedFd, Errno> {
+    fn open(&self, access: OFlags) -> Result<OwnedFd, Errno> {
         rustix::fs::open(self.path(), access | OFlags::NOATIME | OFlags::CLOEXEC, Mode::empty())
+    }
+
+    pub(super) const fn is_too_deep(&self) -> bool {
+        self.depth > DEPTH_MAX
     }
 
     /// Skips the entries that are removed meanwhile.
     pub(super) fn for_each_child(&self, mut visit: impl FnMut(&CStr, &Self) -> io::Result<()>) -> io::Result<()> {
-        if self.depth > DEPTH_MAX {
+        if self.is_too_deep() {
             return Err(io::Error::other(format!("directories are nested more than {DEPTH_MAX} deep")));
         }
         for entry in Dir::new(self.open(OFlags::RDONLY)?)? {

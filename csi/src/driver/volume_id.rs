@@ -59,6 +59,12 @@ impl VolumeId {
         }
     }
 
+    /// The ID whose [`VolumeId::path`] is `path`.
+    pub(super) fn at(path: &str) -> Self {
+        let name = path.strip_prefix(&format!("/{VOLUMES}/")).filter(|name| !name.contains('/'));
+        name.map_or_else(|| Self::Static(path.to_owned()), |name| Self::Provisioned(name.to_owned()))
+    }
+
     /// The directory, with the root of the pool as `/`.
     pub(super) fn path(&self) -> PathBuf {
         match self {

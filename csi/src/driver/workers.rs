@@ -41,7 +41,9 @@ impl Workers {
         work: impl FnOnce(&Pool) -> tonic::Result<T> + Send + 'static,
     ) -> tonic::Result<T> {
         if !self.pending.lock().insert(subject.clone()) {
-            return Err(self.with_health(Code::Aborted, &format!("an earlier call for {subject} is still running")));
+            return Err(self
+                .pool
+                .with_health(Code::Aborted, &format!("an earlier call for {subject} is still running")));
         }
         let pending = Pending(Arc::clone(&self.pending), subject.clone());
         let pool = Arc::clone(&self.pool);
@@ -55,11 +57,7 @@ impl Workers {
         };
         tokio::time::timeout(self.timeout, done).await.unwrap_or_else(|_| {
             let failure = format!("the call for {subject} is still running after {} s", self.timeout.as_secs_f32());
-            Err(self.with_health(Code::DeadlineExceeded, &failure))
+            Err(self.pool.with_health(Code::DeadlineExceeded, &failure))
         })
-    }
-
-    fn with_health(&self, code: Code, failure: &str) -> Status {
-        Status::new(code, format!("{failure}; {}; see 'lunfs status'", self.pool.condition().message))
     }
 }

@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)] // A failed check panics.
 
 mod access;
+mod busy;
 mod copies;
 mod grpc;
 mod plugins;
@@ -155,7 +156,7 @@ fn invalid_requests_get_the_codes_of_the_specification() {
         (ALREADY_EXISTS, publish("/", &target, writable())),
         (NOT_FOUND, stats("a", &other)),
         (NOT_FOUND, stats("b", &target)),
-        (UNIMPLEMENTED, Call("Controller/ListSnapshots", EMPTY)),
+        (UNIMPLEMENTED, Call("Controller/ListVolumes", EMPTY)),
     ] {
         site.fails(code, &call);
     }

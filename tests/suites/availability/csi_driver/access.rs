@@ -116,10 +116,22 @@ fn a_killed_plugin_or_an_absent_daemon_leaves_no_volume_locked() {
 }
 
 #[test]
-fn read_write_many_counts_also_as_the_second_mode() {
+fn a_list_of_access_modes_works_in_any_order() {
     let site = Site::new("csi-two-modes");
-    let modes = EMPTY.with(1, "a").with(3, capability(ONE_NODE, EMPTY)).with(3, writable());
-    site.ok(&Call("Controller/CreateVolume", modes));
-    site.ok(&exclusive("a", &site.target("local")));
-    Plugin::peer(&site).call(&exclusive("a", &site.target("remote"))).unwrap();
+    let peer = Plugin::peer(&site);
+    let (once, many, readers) = (ONE_NODE, MULTI_NODE_MULTI_WRITER, MULTI_NODE_READER_ONLY);
+    for (first, second) in [(once, many), (readers, many), (once, readers), (readers, once)] {
+        let id = format!("{first}-{second}");
+        let [local, remote, reader] = ["local", "remote", "reader"].map(|name| site.target(&format!("{name}{id}")));
+        let modes = EMPTY.with(1, &id).with(3, capability(first, EMPTY)).with(3, capability(second, EMPTY));
+        site.ok(&Call("Controller/CreateVolume", modes));
+        // The kubelet passes only the first mode.
+        let pod = |target| publish(&id, target, capability(first, EMPTY));
+        let read_only = Call(pod(&reader).0, pod(&reader).1.with_number(6, 1));
+        peer.call(&read_only).unwrap();
+        site.ok(&pod(&local));
+        peer.call(&read_only).unwrap();
+        assert_eq!([write(&local, 1), write(&reader, 1)], [Ok(()), Err(ErrorKind::ReadOnlyFilesystem)], "{id}");
+        assert_eq!(peer.call(&pod(&remote)).is_ok(), second == many, "{id}");
+    }
 }

@@ -1,7 +1,5 @@
 //! Clones and snapshots.
 
-use std::os::unix::fs::FileExt;
-
 use super::*;
 
 const SNAPSHOT: u32 = 1;
@@ -15,7 +13,7 @@ const FILL: &str = r#"cd "$1"; mkdir -p shared/empty; head -c 3000001 /dev/urand
 const DESCRIBE: &str = r#"cd "$1"; find . -printf '%p %y %m %U:%G %n %T@ %l\n' -type f -printf '%p %s %b\n' | sort
     getfattr -h -d -m - * shared/*; stat -c %t:%T null; head -c 20M link sparse odd* | cksum; [ link -ef shared/data ]"#;
 
-fn snapshot(name: &str, source: &str) -> Call {
+pub(super) fn snapshot(name: &str, source: &str) -> Call {
     Call("Controller/CreateSnapshot", EMPTY.with(1, source).with(2, name))
 }
 
@@ -23,7 +21,7 @@ fn copy(name: &str, bytes: u64, kind: u32, source: &str) -> Call {
     create(name, bytes).with(6, EMPTY.with(kind, EMPTY.with(1, source)))
 }
 
-fn volume(site: &Site, id: &str) -> std::path::PathBuf {
+pub(super) fn volume(site: &Site, id: &str) -> std::path::PathBuf {
     site.scratch.path("node/.lunfs-csi/volumes").join(id)
 }
 
@@ -34,11 +32,11 @@ fn a_clone_and_a_restored_snapshot_equal_their_source_also_after_kills() {
     site.ok(&create("a", 8 * MIB));
     bash(FILL, [volume(&site, "a")]).ok();
     let original = bash(DESCRIBE, [volume(&site, "a")]).ok().stdout;
-    for step in [("pwrite64", 2), ("fsetxattr", 1), ("fsetxattr", 4), ("ioctl", 3)] {
+    for step in [("mkdirat", 2), ("fremovexattr", 1), ("fsetxattr", 4), ("ioctl", 3)] {
         site.interrupt(step, &copy("clone", 8 * MIB, VOLUME, "a"));
     }
     assert_eq!(site.ok(&copy("clone", 8 * MIB, VOLUME, "a")).message(1).message(4).message(VOLUME).text(1), "a");
-    site.interrupt(("linkat", 3), &snapshot("s", "a"));
+    site.interrupt(("fsetxattr", 2), &snapshot("s", "a"));
     let taken = site.ok(&snapshot("s", "a")).message(1);
     assert_eq!((taken.number(1), taken.text(3), taken.number(5)), (8 * MIB, "a".to_owned(), 1));
     site.mounts[0].crash();
@@ -83,36 +81,36 @@ fn a_snapshot_of_0_3_0_keeps_its_source_size_and_data() {
 }
 
 #[test]
-fn a_snapshot_beside_a_writer_shows_one_moment_or_says_why_not() {
-    let mut site = Site::new("csi-torn");
-    site.ok(&create("a", 8 * MIB));
-    // Each copy outlasts its call.
-    site.controller = Plugin::start(site.scratch.dir(), "controller", "1ms");
-    let files = Vec::from_iter((0..40).map(|it| fs::File::create(volume(&site, "a").join(it.to_string())).unwrap()));
-    let mut taken = 0;
-    let mut is_refused = || match site.call(&snapshot(&taken.to_string(), "a")) {
-        Err((code, message)) => code == FAILED_PRECONDITION && message.contains("changed"),
-        Ok(_) => {
-            let read = |file| fs::read(site.scratch.path(&format!("node/.lunfs-csi/snapshots/{taken}/{file}")));
-            let mut rounds = Vec::from_iter((0..files.len()).map(|file| read(file).unwrap()));
-            rounds.dedup();
-            assert!(rounds.len() <= 2 && rounds.first() >= rounds.last(), "{rounds:?}");
-            taken += 1;
-            false
-        }
-    };
-    std::thread::scope(|scope| {
-        let caller = scope.spawn(|| (0..5).for_each(|_| until("a snapshot is refused", WAIT_MAX, &mut is_refused)));
-        for round in (0..u64::MAX).take_while(|_| !caller.is_finished()) {
-            files.iter().for_each(|file| file.write_all_at(&round.to_be_bytes(), 0).unwrap());
-        }
-    });
-    drop(files);
-    site.controller = Plugin::start(site.scratch.dir(), "controller", "120");
-    site.ok(&snapshot("quiet", "a"));
-    site.ok(&delete("a"));
-    until("the failed copies are gone", WAIT_MAX, || site.count("node/.lunfs-csi/staging") == 0);
-    site.end();
+fn a_source_without_a_quota_needs_a_claim_for_the_space_that_it_uses() {
+    let site = Site::new("csi-too-small");
+    let fill = "mkdir $1; cd $1; head -c 6M /dev/urandom >0; for n in {1..30}; do ln 0 $n; done; truncate -s 1G hole";
+    bash(fill, [site.scratch.path("node/site")]).ok();
+    assert_eq!(site.ok(&snapshot("s", "/site")).message(1).number(1), 8 * MIB);
+    for (name, kind, source) in [("clone", VOLUME, "/site"), ("restored", SNAPSHOT, "s")] {
+        site.fails(OUT_OF_RANGE, &copy(name, 4 * MIB, kind, source));
+        site.ok(&copy(name, 8 * MIB, kind, source));
+        assert_eq!(write(volume(&site, name).to_str().unwrap(), 1 << 20), Ok(()));
+    }
+    site.fails(INVALID_ARGUMENT, &snapshot("t", "/.lunfs-csi/staging"));
+}
+
+#[test]
+fn snapshots_are_listed_by_id_by_source_and_in_pages() {
+    let site = Site::new("csi-list");
+    let list = |request| site.ok(&Call("Controller/ListSnapshots", request));
+    assert_eq!(list(EMPTY), EMPTY);
+    site.ok(&create("a", MIB));
+    fs::create_dir(site.scratch.path("node/site")).unwrap();
+    let [r, s, t] = [("r", "a"), ("s", "/site"), ("t", "a")].map(|(name, source)| site.ok(&snapshot(name, source)));
+    assert_eq!(list(EMPTY), EMPTY.with(1, &r).with(1, &s).with(1, &t));
+    assert_eq!(list(EMPTY.with(4, "s")), EMPTY.with(1, &s));
+    let first = list(EMPTY.with_number(1, 1).with(3, "a"));
+    assert_eq!(first.message(1), r);
+    assert_eq!(list(EMPTY.with_number(1, 1).with(2, first.text(2)).with(3, "a")), EMPTY.with(1, &t));
+    for (field, id) in [(4, "missing"), (4, "../volumes/a"), (3, "missing"), (3, "..")] {
+        assert_eq!(list(EMPTY.with(field, id)), EMPTY);
+    }
+    site.fails(ABORTED, &Call("Controller/ListSnapshots", EMPTY.with(2, "invalid")));
 }
 
 #[test]

@@ -73,15 +73,27 @@ impl Message {
 }
 
 pub(super) fn call(socket: &Path, method: &str, request: &Message) -> Reply {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_io().build().unwrap();
-    runtime.block_on(exchange(socket, method, request)).unwrap_or_else(|error| Err((DISCONNECTED, error.to_string())))
+    call_within(socket, method, request, "99H")
 }
 
-async fn exchange(socket: &Path, method: &str, request: &Message) -> Result<Reply, Box<dyn std::error::Error>> {
+/// `timeout` is in gRPC's notation. The client itself does not enforce it.
+pub(super) fn call_within(socket: &Path, method: &str, request: &Message, timeout: &str) -> Reply {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_io().build().unwrap();
+    runtime
+        .block_on(exchange(socket, method, request, timeout))
+        .unwrap_or_else(|error| Err((DISCONNECTED, error.to_string())))
+}
+
+async fn exchange(
+    socket: &Path,
+    method: &str,
+    request: &Message,
+    timeout: &str,
+) -> Result<Reply, Box<dyn std::error::Error>> {
     let (mut client, connection) = h2::client::handshake(tokio::net::UnixStream::connect(socket).await?).await?;
     tokio::spawn(connection);
     let head = hyper::Request::post(format!("http://localhost/{method}")).header("content-type", "application/grpc");
-    let (response, mut sender) = client.send_request(head.body(())?, false)?;
+    let (response, mut sender) = client.send_request(head.header("grpc-timeout", timeout).body(())?, false)?;
     sender.send_data(
         Bytes::from([&[0][..], &u32::try_from(request.0.len())?.to_be_bytes(), &request.0].concat()),
         true,

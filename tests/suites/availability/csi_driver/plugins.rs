@@ -66,6 +66,10 @@ impl Plugin {
         grpc::call(&self.socket, &format!("csi.v1.{}", call.0), &call.1)
     }
 
+    pub(super) fn call_within(&self, timeout: &str, call: &Call) -> Reply {
+        grpc::call_within(&self.socket, &format!("csi.v1.{}", call.0), &call.1, timeout)
+    }
+
     /// Makes the call, and kills the plugin as a thread enters `system_call` for the `count`th time.
     fn kill_at(&mut self, system_call: &str, count: u32, call: &Call) {
         let mut strace = Command::new("strace");

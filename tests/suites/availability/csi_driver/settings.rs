@@ -10,7 +10,14 @@ fn with_parameters(call: Call, pairs: &[(&str, &str)]) -> Call {
 fn parameters_set_owner_mode_and_name_and_have_a_volume_archived() {
     need::tools(&["getfattr"]);
     let site = Site::new("csi-parameters");
-    for wrong in [("uid", "root"), ("gid", "-1"), ("mode", "888"), ("onDelete", "keep"), ("directoryName", "claim")] {
+    for wrong in [
+        ("uid", "root"),
+        ("gid", "-1"),
+        ("mode", "888"),
+        ("onDelete", "keep"),
+        ("pointInTime", "no"),
+        ("directoryName", "claim"),
+    ] {
         assert!(site.fails(INVALID_ARGUMENT, &with_parameters(create("a", MIB), &[wrong])).contains(wrong.0));
     }
     let claim = [("csi.storage.k8s.io/pvc/namespace", "shop"), ("csi.storage.k8s.io/pvc/name", "data")];
@@ -30,9 +37,29 @@ fn an_fs_group_reaches_old_and_new_files_once_and_follows_no_link() {
     shell("mkdir -p site/old; touch outside site/old/file; ln -s ../outside site/link");
     site.ok(&publish("/site", &first, with_group("7")));
     let modes = shell("touch site/old/new; stat -c %g:%a outside site/old{,/file,/new}; chmod 700 site/old");
-    assert_eq!(modes, "0:644\n7:2775\n7:664\n7:664\n");
+    assert_eq!(modes, "0:644\n7:2775\n7:664\n7:644\n");
     site.ok(&publish("/site", &second, with_group("7")));
     assert_eq!(shell("stat -c %a site/old"), "2700\n");
+}
+
+#[test]
+fn the_default_acls_of_0_3_0_are_removed_once_also_below_a_running_pod() {
+    need::tools(&["setfacl"]);
+    let site = Site::new("csi-umask");
+    let shell = |script: &str| bash(&format!("cd $1; umask 77; {script}"), [site.scratch.path("node")]).ok().stdout;
+    let acl = "setfacl -Rdm u::rwx,g::rwx,o::rx site";
+    shell(&format!(
+        "mkdir -p site/old site/team; chgrp -R 7 site; chmod -R 2775 site; {acl}; setfacl -dm u:9:r site/team"
+    ));
+    let modes = || shell("rm -f site/{,*/}key; touch site/{,old/,team/}key; stat -c %a site/{,old/,team/}key");
+    let target = site.target("pod");
+    site.ok(&publish("/site", &target, writable()));
+    assert_eq!(modes(), "664\n664\n664\n");
+    site.ok(&publish("/site", &target, with_group("7")));
+    assert_eq!(modes(), "600\n600\n664\n");
+    shell(acl);
+    site.ok(&publish("/site", &site.target("later"), with_group("7")));
+    assert_eq!(modes(), "664\n664\n664\n");
 }
 
 #[test]
