@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-pub use fs_core::fs::tree_copy::NAME;
+pub use fs_core::fs::tree_copy::{INODES_MAX, NAME, PAUSE_MAX};
 use serde::{Deserialize, Serialize};
 
 /// The daemon keeps a [busy](State::Busy) copy at least this long. Kubernetes retries after five minutes at most.
@@ -32,14 +32,14 @@ pub enum State {
     Unfinished,
     /// The copy is complete, but not durable yet.
     Complete {
-        /// How long the writers were last held.
-        held_ms: u64,
+        /// How long the writers were last paused.
+        paused_ms: u64,
     },
     /// The source changes too fast. Further steps try again.
     Busy {
         /// The file or directory whose changes took longest, from the top of the source.
         path: String,
-        /// False if a node cannot hold writers.
-        was_held: bool,
+        /// False if a node cannot pause writers.
+        was_paused: bool,
     },
 }

@@ -189,8 +189,8 @@ def options() -> str:
         "group": group,
         "scope": "Cluster",
         "names": {"kind": "VolumeSnapshotClass", "plural": "volumesnapshotclasses"},
+        "versions": [{"name": "v1", "served": True, "storage": True, "schema": schema}],
     }
-    spec["versions"] = [{"name": "v1", "served": True, "storage": True, "schema": schema}]
     metadata = {"name": f"volumesnapshotclasses.{group}", "annotations": {"api-approved.kubernetes.io": "unapproved"}}
     definition = {"apiVersion": "apiextensions.k8s.io/v1", "kind": "CustomResourceDefinition", "spec": spec}
     kube.rig("kubectl", "create", "-f", "-", stdin=json.dumps(definition | {"metadata": metadata}))

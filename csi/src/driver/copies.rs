@@ -130,8 +130,8 @@ impl Copies {
                 self.suspended.lock().insert(key, (attempt, Instant::now() + BUSY_KEPT));
                 return Err(failure);
             }
-            if let State::Complete { held_ms } = report.state {
-                tracing::info!(copy = key, files = report.inodes, read_bytes = report.read_bytes, held_ms, "copied");
+            if let State::Complete { paused_ms } = report.state {
+                tracing::info!(copy = key, files = report.inodes, read_bytes = report.read_bytes, paused_ms, "copied");
                 let time_s = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
                 return attempt.finish(&self.pool, &report, time_s);
             }

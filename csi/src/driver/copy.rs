@@ -4,7 +4,7 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::path::Path;
 
 use control::ExtendedCommand;
-use control::copy::{NAME, Report, State};
+use control::copy::{INODES_MAX, NAME, PAUSE_MAX, Report, State};
 use fuse_mount::quota::directory as quota;
 use mounts::client::ControlError;
 use rustix::fs::RenameFlags;
@@ -43,17 +43,15 @@ pub(super) struct Attempt {
     used_bytes: u64,
     max_bytes: u64,
     staging: Staging,
-    /// The names in the staging directory of the daemon's scratch directory, and of the complete copy.
-    names: [String; 2],
+    /// The daemon's scratch directory, and its name in the staging directory.
     scratch: OwnedFd,
+    name: String,
     daemon_pid: Option<u32>,
 }
 
 impl Drop for Attempt {
     fn drop(&mut self) {
-        for name in &self.names {
-            _ = trash::discard(&self.root, &self.staging.directory, name);
-        }
+        _ = trash::discard(&self.root, &self.staging.directory, &self.name);
     }
 }
 
@@ -95,10 +93,10 @@ impl Attempt {
         }
         let daemon_pid = pool.daemon_pid()?;
         let staging = Staging::enter(&root).or_status("prepare the copy")?;
-        let names = [(); 2].map(|()| Uuid::new_v4().to_string());
-        let scratch = create_beneath(&staging.directory, &names[0]).or_status("prepare the copy")?;
+        let name = Uuid::new_v4().to_string();
+        let scratch = create_beneath(&staging.directory, &name).or_status("prepare the copy")?;
         let size_bytes = Some(size_bytes).filter(|bytes| *bytes > 0);
-        Ok(Some(Self { order, root, source, size_bytes, used_bytes, max_bytes, staging, names, scratch, daemon_pid }))
+        Ok(Some(Self { order, root, source, size_bytes, used_bytes, max_bytes, staging, scratch, name, daemon_pid }))
     }
 
     /// Copies for about a second.
@@ -123,12 +121,15 @@ impl Attempt {
     }
 
     fn explain(&self, error: &ControlError) -> Status {
+        let too_many = format!("it has more than {INODES_MAX} files; use a backup program");
         let (code, cause) = match error {
-            _ if error.is_unknown_command() => (Code::Unavailable, "the agent has not upgraded the pool's daemon yet"),
+            _ if error.is_unknown_command() => {
+                (Code::Unavailable, "wait until the agent has upgraded the pool's daemon")
+            }
             ControlError::Refused { errno, message } => match *errno {
                 libc::ENOSPC => (Code::ResourceExhausted, NO_SPACE),
                 libc::EDQUOT => (Code::ResourceExhausted, message.as_str()),
-                libc::EFBIG => (Code::FailedPrecondition, "it has more than four million files"),
+                libc::EFBIG => (Code::FailedPrecondition, too_many.as_str()),
                 libc::EEXIST => (Code::Unavailable, "the daemon has lost the unfinished copy; a retry begins again"),
                 libc::EINVAL | libc::EOPNOTSUPP => (Code::InvalidArgument, message.as_str()),
                 _ => (Code::Unavailable, message.as_str()),
@@ -145,11 +146,12 @@ impl Attempt {
 
     /// The error for a report of [`State::Busy`].
     pub(super) fn busy(&self, report: &Report) -> Option<Status> {
-        let State::Busy { path, was_held } = &report.state else { return None };
-        let cause = if *was_held {
-            "changes too fast for a pause of 1.5 s"
+        let State::Busy { path, was_paused } = &report.state else { return None };
+        let cause = if *was_paused {
+            format!("changes too fast for a pause of {} s", PAUSE_MAX.as_secs_f32())
         } else {
             "has changed, and a node cannot pause its writers: it runs an older release, or is joining or failing"
+                .to_owned()
         };
         Some(Status::failed_precondition(format!(
             "cannot copy {} at one moment: '{path}' {cause}. A retry copies only the changes. Slow down or stop its \
@@ -161,13 +163,12 @@ impl Attempt {
     /// Labels the complete copy, and gives it its name. `time_s` is its moment.
     pub(super) fn finish(self, pool: &Pool, report: &Report, time_s: u64) -> tonic::Result<()> {
         let staging = &self.staging.directory;
-        let [scratch, name] = &self.names;
-        // A source without a size leaves some room in a volume of the size that its copy reports.
+        // By this path, because a scratch directory that has been moved to the trash may have lost files.
+        let path = format!("{}/{NAME}", self.name);
+        // A source without a size leaves free space in a volume of the size that its copy reports.
         let size_bytes = self.size_bytes.unwrap_or((report.used_bytes / MIB + 2) * MIB);
         let label = || {
-            rustix::fs::renameat(&self.scratch, NAME, staging, name)?;
-            trash::remove_tree(staging, scratch)?;
-            let copy = open_beneath(staging, name)?;
+            let copy = open_beneath(staging, &path)?;
             labels::OF_CLAIM.iter().try_for_each(|label| labels::remove(&copy, label))?;
             for (label, number) in
                 [(labels::SIZE, size_bytes), (labels::USED, report.used_bytes), (labels::TIME, time_s)]
@@ -185,7 +186,7 @@ impl Attempt {
             return Err(Status::unavailable("the daemon was replaced, and may have lost a part of the copy"));
         }
         // Another controller may have been faster.
-        let renamed = rustix::fs::renameat_with(staging, name, &parent, &self.order.name, RenameFlags::NOREPLACE);
+        let renamed = rustix::fs::renameat_with(staging, &path, &parent, &self.order.name, RenameFlags::NOREPLACE);
         ignore(Errno::EXIST, renamed).or_status("name the copy")
     }
 }

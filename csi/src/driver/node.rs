@@ -111,7 +111,7 @@ impl NodeService {
         let path = target.to_owned();
         let confirm = move |_: &Pool| {
             if status::is_stale(&path) {
-                return Ok(Ok(false));
+                return Ok(false);
             }
             let volume = rustix::fs::open(&path, OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty());
             let volume = volume.or_status("open the target path")?;
@@ -119,15 +119,16 @@ impl NodeService {
             // An older version may have applied only the first access mode, and so have made the mount read-only.
             access.flags = flags;
             if access.mount_flags() != flags {
-                return Ok(Err(other_mount()));
+                return Err(other_mount());
             }
             holders.lock(&volume, &path, access)?;
             if access.group.is_some() && access.is_writable() {
                 group::restore_umask(&volume).or_status("correct the fsGroup")?;
             }
-            Ok(Ok(true))
+            Ok(true)
         };
-        self.observers.run(format!("the mount on {}", target.display()), confirm).await.map_err(transient)?
+        let confirmed = self.observers.run(format!("the mount on {}", target.display()), confirm).await;
+        confirmed.map_err(|status| if status.code() == Code::AlreadyExists { status } else { transient(status) })
     }
 
     /// Mounts a volume on its target path. The kubelet repeats this call for running pods, which replaces dead and

@@ -90,7 +90,7 @@ fn empty(root: &OwnedFd) -> Result<(), Errno> {
     ignore(Errno::NOENT, emptied).and(discarded)
 }
 
-pub(super) fn remove_tree(parent: &OwnedFd, name: impl rustix::path::Arg + Copy) -> Result<(), Errno> {
+fn remove_tree(parent: &OwnedFd, name: impl rustix::path::Arg + Copy) -> Result<(), Errno> {
     let top = open_beneath(parent, name)?;
     let mut has_moved = true;
     while std::mem::take(&mut has_moved) {

@@ -30,7 +30,7 @@ impl Fs {
     ) -> Result<Changing<'_, 1>, FsError> {
         let parts = [(ino, if flags.append { Part::ATTRIBUTES } else { Part::range(offset, len as u64) })];
         if flags.from_cache {
-            return Ok(self.volume.disk.watches.begin_unheld_change(&*self.volume.env, parts));
+            return Ok(self.volume.disk.watches.begin_unpaused_change(&*self.volume.env, parts));
         }
         self.begin_change(parts).await
     }

@@ -1,9 +1,9 @@
-//! Records this node's changes of the inodes that a copy has read, and holds their writers for its last rounds.
+//! Records this node's changes of the inodes that a copy has read, and pauses their writers for its last rounds.
 //!
 //! Invariants
 //! * An operation is recorded at its end, and counts as a change for as long as it runs. It may have begun before the
 //!   watch did.
-//! * A *hold* only helps the copy to finish. The copy is correct without it, so a hold ends on this node's own timer.
+//! * A *pause* only helps the copy to finish. The copy is correct without it, so a pause ends on this node's own timer.
 
 pub(crate) mod changes;
 
@@ -23,10 +23,10 @@ use crate::error::FsError;
 use crate::interrupt::unless_interrupted;
 use crate::types::InodeNo;
 
-/// The longest hold.
-pub(crate) const HOLD_MAX: Duration = Duration::from_millis(1500);
+/// The longest pause.
+pub const PAUSE_MAX: Duration = Duration::from_millis(1500);
 /// The most inodes of a watch, and so of a copy.
-pub(crate) const INODES_MAX: usize = 4_000_000;
+pub const INODES_MAX: usize = 4_000_000;
 /// A watch ends when its record takes more memory.
 const RECORD_BYTES_MAX: usize = 32 << 20;
 const WATCHES_MAX: usize = 64;
@@ -35,11 +35,11 @@ const IDLE_MAX: Duration = Duration::from_secs(15 * 60);
 
 /// The host's shared mappings, through which programs change files without an operation.
 pub trait Mappings: Send + Sync {
-    /// Writes back the dirty pages of the selected files, and keeps programs from dirtying more until `hold` completes.
+    /// Writes back the dirty pages of the selected files. No further page gets dirty until `pause` completes.
     fn write_back<'a>(
         &'a self,
         is_selected: &'a (dyn Fn(InodeNo) -> bool + Sync),
-        hold: BoxFuture<'static, ()>,
+        pause: BoxFuture<'static, ()>,
     ) -> BoxFuture<'a, ()>;
 }
 
@@ -69,10 +69,10 @@ struct Watch {
     record: Changes,
     record_bytes: usize,
     last_request: Duration,
-    hold: Option<Hold>,
+    pause: Option<Pause>,
 }
 
-struct Hold {
+struct Pause {
     until: Duration,
     /// Operations wait only once the mappings are written back, which may need a lock that they hold in the kernel.
     blocks_operations: bool,
@@ -80,11 +80,11 @@ struct Hold {
     waiters: watch::Sender<()>,
 }
 
-impl Hold {
+impl Pause {
     fn end(&self, env: &Arc<dyn Env>) -> BoxFuture<'static, ()> {
-        let (env, until, mut released) = (Arc::clone(env), self.until, self.waiters.subscribe());
+        let (env, until, mut resumed) = (Arc::clone(env), self.until, self.waiters.subscribe());
         Box::pin(async move {
-            select(pin!(released.changed()), env.sleep(until.saturating_sub(env.monotonic()))).await;
+            select(pin!(resumed.changed()), env.sleep(until.saturating_sub(env.monotonic()))).await;
         })
     }
 }
@@ -121,7 +121,7 @@ impl Watch {
 }
 
 impl Watches {
-    /// Begins an operation that changes `parts`, after a hold of their inodes has ended.
+    /// Begins an operation that changes `parts`, after a pause of their inodes has ended.
     ///
     /// # Errors
     /// `Interrupted`.
@@ -130,19 +130,20 @@ impl Watches {
         env: &'a Arc<dyn Env>,
         parts: [(InodeNo, Part<&'a [u8]>); N],
     ) -> Result<Changing<'a, N>, FsError> {
-        let held = self.state.lock().watches.values().find_map(|watch| {
-            let hold = watch.hold.as_ref().filter(|hold| hold.blocks_operations && env.monotonic() < hold.until)?;
-            parts.iter().any(|(ino, _)| watch.inodes.contains(ino.get())).then(|| hold.end(env))
+        let paused = self.state.lock().watches.values().find_map(|watch| {
+            let pause =
+                watch.pause.as_ref().filter(|pause| pause.blocks_operations && env.monotonic() < pause.until)?;
+            parts.iter().any(|(ino, _)| watch.inodes.contains(ino.get())).then(|| pause.end(env))
         });
-        // The operation waits for one hold at most, however many copies follow each other.
-        if let Some(end) = held {
+        // The operation waits for one pause at most, however many copies follow each other.
+        if let Some(end) = paused {
             unless_interrupted(end).await?;
         }
-        Ok(self.begin_unheld_change(&**env, parts))
+        Ok(self.begin_unpaused_change(&**env, parts))
     }
 
-    /// As [`Watches::begin_change`], for page writeback, which a hold depends on.
-    pub(crate) fn begin_unheld_change<'a, const N: usize>(
+    /// As [`Watches::begin_change`], for page writeback, which a pause depends on.
+    pub(crate) fn begin_unpaused_change<'a, const N: usize>(
         &'a self,
         env: &'a dyn Env,
         parts: [(InodeNo, Part<&'a [u8]>); N],
@@ -179,20 +180,25 @@ impl Watches {
         Some(())
     }
 
-    /// Begins a hold unless there has been one since the last release, and records the stores to mappings.
-    pub(crate) async fn hold(&self, env: &Arc<dyn Env>, id: u64) -> Option<()> {
-        let new =
-            || Hold { until: env.monotonic() + HOLD_MAX, blocks_operations: false, waiters: watch::Sender::new(()) };
-        let end = self.state.lock().watches.get_mut(&id)?.hold.get_or_insert_with(new).end(env);
-        let is_watched =
-            |ino: InodeNo| self.state.lock().watches.get(&id).is_some_and(|it| it.inodes.contains(ino.get()));
-        self.mappings.get()?.write_back(&is_watched, end).await;
-        self.state.lock().watches.get_mut(&id)?.hold.as_mut()?.blocks_operations = true;
+    pub(crate) fn remove(&self, id: u64, inodes: &[InodeNo]) -> Option<()> {
+        self.state.lock().watches.get_mut(&id)?.inodes -= RoaringTreemap::from_iter(inodes.iter().map(|ino| ino.get()));
         Some(())
     }
 
-    pub(crate) fn release(&self, id: u64) -> Option<()> {
-        self.state.lock().watches.get_mut(&id)?.hold = None;
+    /// Begins a pause unless there has been one since the last `resume`, and records the stores to mappings.
+    pub(crate) async fn pause(&self, env: &Arc<dyn Env>, id: u64) -> Option<()> {
+        let new =
+            || Pause { until: env.monotonic() + PAUSE_MAX, blocks_operations: false, waiters: watch::Sender::new(()) };
+        let end = self.state.lock().watches.get_mut(&id)?.pause.get_or_insert_with(new).end(env);
+        let is_watched =
+            |ino: InodeNo| self.state.lock().watches.get(&id).is_some_and(|it| it.inodes.contains(ino.get()));
+        self.mappings.get()?.write_back(&is_watched, end).await;
+        self.state.lock().watches.get_mut(&id)?.pause.as_mut()?.blocks_operations = true;
+        Some(())
+    }
+
+    pub(crate) fn resume(&self, id: u64) -> Option<()> {
+        self.state.lock().watches.get_mut(&id)?.pause = None;
         Some(())
     }
 

@@ -65,23 +65,23 @@ async fn an_operation_from_before_the_watch_counts_until_its_end() {
 }
 
 #[tokio::test]
-async fn a_hold_delays_only_watched_inodes_and_ends_without_its_copy() {
+async fn a_pause_delays_only_watched_inodes_and_ends_without_its_copy() {
     let (watches, env) = set_up();
     let change = |ino| Box::pin(watches.begin_change(&env, [(ino, Part::ALL)]).map(drop));
     watch(&watches, &*env);
-    watches.hold(&env, 1).await.unwrap();
+    watches.pause(&env, 1).await.unwrap();
     assert!(change(OTHER).now_or_never().is_some());
-    let mut held = change(WATCHED);
-    assert!((&mut held).now_or_never().is_none());
-    watches.release(1).unwrap();
-    assert!(held.now_or_never().is_some());
+    let mut paused = change(WATCHED);
+    assert!((&mut paused).now_or_never().is_none());
+    watches.resume(1).unwrap();
+    assert!(paused.now_or_never().is_some());
 
     let began = Instant::now();
-    watches.hold(&env, 1).await.unwrap();
+    watches.pause(&env, 1).await.unwrap();
     change(WATCHED).await;
-    assert!(began.elapsed() >= HOLD_MAX);
-    watches.hold(&env, 1).await.unwrap();
-    assert!(change(WATCHED).now_or_never().is_some(), "the same hold cannot be renewed");
+    assert!(began.elapsed() >= PAUSE_MAX);
+    watches.pause(&env, 1).await.unwrap();
+    assert!(change(WATCHED).now_or_never().is_some(), "the same pause cannot be renewed");
 }
 
 #[tokio::test]
@@ -89,13 +89,13 @@ async fn a_reused_number_is_not_watched_and_a_large_record_ends_the_watch() {
     let (watches, env) = set_up();
     watch(&watches, &*env);
     watches.note_reuse(WATCHED);
-    drop(watches.begin_unheld_change(&*env, [(WATCHED, Part::ALL)]));
+    drop(watches.begin_unpaused_change(&*env, [(WATCHED, Part::ALL)]));
     assert_eq!(collect(&watches).unwrap(), []);
 
     let inodes = Vec::from_iter((1..=8).filter_map(InodeNo::new));
     watches.add(&*env, 1, &inodes).unwrap();
     for ino in inodes {
-        drop(watches.begin_unheld_change(&*env, [(ino, Part::range(0, 1 << 43))]));
+        drop(watches.begin_unpaused_change(&*env, [(ino, Part::range(0, 1 << 43))]));
     }
     assert_eq!(collect(&watches), None);
 }

@@ -43,7 +43,8 @@ impl TreeCopies {
         let mut copy = match waiting {
             Some(copy) => copy,
             None if self.waiting.lock().len() >= WAITING_MAX => {
-                let message = format!("this node has {WAITING_MAX} unfinished copies");
+                let message =
+                    format!("this node has {WAITING_MAX} unfinished copies; a retry succeeds once one has ended");
                 return Err(ErrorReply { errno: libc::EAGAIN, message });
             }
             None => {
@@ -81,8 +82,10 @@ impl TreeCopies {
 
 fn state_of(outcome: Outcome) -> State {
     match outcome {
-        Outcome::Complete { held } => State::Complete { held_ms: held.as_millis().try_into().unwrap_or(u64::MAX) },
-        Outcome::Busy { path, was_held } => State::Busy { path: path.escape_ascii().to_string(), was_held },
+        Outcome::Complete { paused } => {
+            State::Complete { paused_ms: paused.as_millis().try_into().unwrap_or(u64::MAX) }
+        }
+        Outcome::Busy { path, was_paused } => State::Busy { path: path.escape_ascii().to_string(), was_paused },
         _ => State::Unfinished,
     }
 }

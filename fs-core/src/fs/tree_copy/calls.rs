@@ -38,31 +38,30 @@ impl ClusterWatch {
     /// Begins the watch without inodes, on the present members.
     pub(super) async fn begin(&self, fs: &Fs) {
         *self.members.lock() = fs.volume.glocks.calls().and_then(|channel| channel.members());
-        self.send_to_all(fs, &Request::Begin, &|_, _| {}).await;
+        self.send(fs, &Request::Begin).await;
     }
 
     /// Watches one batch of inodes. Even an empty one renews the watch.
     pub(super) async fn add(&self, fs: &Fs, inodes: &[InodeNo]) {
-        self.send_to_all(fs, &Request::Add(inodes.to_vec()), &|_, _| {}).await;
+        self.send(fs, &Request::Add(inodes.to_vec())).await;
     }
 
     pub(super) async fn end(&self, fs: &Fs) {
-        self.send_to_all(fs, &Request::End, &|_, _| {}).await;
+        self.send(fs, &Request::End).await;
         *self.members.lock() = None;
     }
 
+    pub(super) async fn send(&self, fs: &Fs, request: &Request) {
+        self.collect(fs, request, &|_, _| {}).await;
+    }
+
     /// Passes the changes in the replies to `note`. They are complete unless the watch is lost afterwards.
-    pub(super) async fn send_to_all(
-        &self,
-        fs: &Fs,
-        request: &Request,
-        note: &(dyn Fn(InodeNo, &Part<Vec<u8>>) + Sync),
-    ) {
+    pub(super) async fn collect(&self, fs: &Fs, request: &Request, note: &(dyn Fn(InodeNo, &Part<Vec<u8>>) + Sync)) {
         let Some(members) = self.members.lock().clone() else { return };
         let nodes = || [None].into_iter().chain(members.peers.iter().copied().map(Some));
         let exchange = async |peer| {
             for _ in 0..REPLIES_MAX {
-                let reply = self.send(fs, peer, request).await?;
+                let reply = self.send_to(fs, peer, request).await?;
                 reply.changes.iter().for_each(|(ino, part)| note(*ino, part));
                 if !reply.has_more {
                     return Some(());
@@ -74,12 +73,12 @@ impl ClusterWatch {
         // A new member gets no glock before this node has entered its epoch.
         if !have_replied || fs.volume.glocks.calls().is_none_or(|channel| channel.epoch() != members.epoch) {
             *self.members.lock() = None;
-            join_all(nodes().map(|peer| self.send(fs, peer, &Request::End))).await;
+            join_all(nodes().map(|peer| self.send_to(fs, peer, &Request::End))).await;
         }
     }
 
     /// Without `peer`, this node executes the request.
-    async fn send(&self, fs: &Fs, peer: Option<Session>, request: &Request) -> Option<Reply> {
+    async fn send_to(&self, fs: &Fs, peer: Option<Session>, request: &Request) -> Option<Reply> {
         let Some(peer) = peer else {
             return fs.unless_unmounting(fs.execute_watch_request(self.id.get(), request)).await?;
         };
@@ -107,8 +106,9 @@ impl Fs {
         match request {
             Request::Begin => watches.begin(&**env, id)?,
             Request::Add(inodes) => watches.add(&**env, id, inodes)?,
-            Request::Hold => return watches.hold(env, id).await.and_then(|()| watches.collect(id, Reply::take_from)),
-            Request::Release => return watches.release(id).and_then(|()| watches.collect(id, Reply::take_from)),
+            Request::Remove(inodes) => watches.remove(id, inodes)?,
+            Request::Pause => return watches.pause(env, id).await.and_then(|()| watches.collect(id, Reply::take_from)),
+            Request::Resume => return watches.resume(id).and_then(|()| watches.collect(id, Reply::take_from)),
             Request::End => watches.end(id),
         }
         Some(Reply::default())

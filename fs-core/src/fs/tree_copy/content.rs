@@ -72,7 +72,8 @@ impl TreeCopy {
         loop {
             let _permit = self.batches.acquire().await;
             self.check_space()?;
-            // With one batch in each turn, a writer on another node would change more than the copy can follow.
+            // The minimum hold time keeps the glock here. With one batch for each grant, a writer on another node
+            // would change more than the copy can follow.
             let _turn = self.fs.extend_turn(source.ino);
             let batch = self.run(self.read_batch(source.ino, &mut remaining, kept)).await?;
             for hole in batch.holes {

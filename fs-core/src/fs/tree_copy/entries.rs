@@ -1,11 +1,9 @@
 //! Makes the entries of a directory of the copy equal to those of the source.
-//!
-//! A removed entry moves to the scratch directory, under the number of its inode. A file or a tree that the source has
-//! only renamed is thus not copied again.
 
 use futures_util::{StreamExt, stream};
 
 use super::inodes::{Copied, Opened, ROOT};
+use super::scratch::scratch_name;
 use super::{NAME, TreeCopy};
 use crate::dir::{DOT_DOT, Link};
 use crate::error::FsError;
@@ -43,15 +41,16 @@ impl TreeCopy {
         while let Some(after) = cookie {
             let entries = self.list(target.ino, after).await?;
             cookie = entries.last().map(|entry| entry.cookie);
-            self.update_names(dirs, names_of(entries)).await?;
+            change.names.extend(names_of(entries));
         }
-        while !change.names.is_empty() || change.tail.is_some() {
-            let mut names = Vec::from_iter(std::iter::from_fn(|| change.names.pop_first()).take(BATCH));
-            if let Some(after) = change.tail.filter(|_| names.is_empty()) {
+        while change.tail.is_some() || !change.names.is_empty() {
+            let names = if let Some(after) = change.tail {
                 let entries = self.list(source.ino, after).await?;
                 change.tail = entries.last().map(|entry| entry.cookie);
-                names = names_of(entries);
-            }
+                names_of(entries)
+            } else {
+                std::iter::from_fn(|| change.names.pop_first()).take(BATCH).collect()
+            };
             self.update_names(dirs, names).await?;
             if !self.has_time() {
                 return Ok(Some(change));
@@ -61,7 +60,7 @@ impl TreeCopy {
     }
 
     /// Unlike readdir, this keeps the access time.
-    async fn list(&self, dir: InodeNo, after: u64) -> Result<Vec<DirEntry>, FsError> {
+    pub(super) async fn list(&self, dir: InodeNo, after: u64) -> Result<Vec<DirEntry>, FsError> {
         let volume = &self.fs.volume;
         self.run(async move {
             let (_guard, dinode) = volume.lock_inode(dir, Mode::Shared).await?;
@@ -104,7 +103,7 @@ impl TreeCopy {
             if copied.is_some_and(|copied| copied.target == present.ino) {
                 return Ok(());
             }
-            self.set_aside(target_dir, &name, present.ino).await?;
+            self.move_to_scratch(target_dir, &name, present.ino).await?;
         }
         if let Some(copied) = copied {
             return self.attach(copied, dirs, &name).await;
@@ -125,7 +124,7 @@ impl TreeCopy {
         }
         let opened = match self.run(self.fs.lookup(dir, name)).await {
             Err(FsError::NotFound) => return Ok(None),
-            found => self.adopt(found?.ino).await?,
+            found => self.read_referenced(found?.ino).await?,
         };
         Ok(Some(opened).filter(|it| it.dinode.ino == link.ino && it.dinode.formal == link.formal))
     }
@@ -145,7 +144,7 @@ impl TreeCopy {
             }
             kind => self.run(fs.mknod(dir, name, kind.mode_bits() | 0o600, source.rdev, ROOT)).await?,
         };
-        let target = self.adopt(created.ino).await?;
+        let target = self.read_referenced(created.ino).await?;
         let target_formal = target.dinode.formal;
         let copied = Copied { formal: source.formal, target: created.ino, target_formal, change_time: None, parent };
         self.copies.lock().insert(source.ino, copied);
@@ -160,13 +159,14 @@ impl TreeCopy {
         Ok(target)
     }
 
-    async fn set_aside(&self, dir: InodeNo, name: &[u8], ino: InodeNo) -> Result<(), FsError> {
-        let number = ino.get().to_string();
-        let rename = self.fs.rename(dir, name, self.scratch, number.as_bytes(), RenameMode::NoReplace, ROOT);
-        match self.run(rename).await {
-            // Another hard link is there already.
-            Err(FsError::Exists) => self.run(self.fs.unlink(dir, name)).await,
-            moved => moved,
+    /// Removes the entry that was created for `copied`, if it is still there.
+    pub(super) async fn remove_entry(&self, copied: Copied) -> Result<(), FsError> {
+        let Some(parent) = self.copies.lock().get(&copied.parent).copied() else { return Ok(()) };
+        let _parent = self.open_target(parent).await?;
+        let _linking = self.linking.lock().await;
+        match self.name_of(parent.target, copied.target).await? {
+            Some(name) => self.move_to_scratch(parent.target, &name, copied.target).await,
+            None => Ok(()),
         }
     }
 
@@ -190,12 +190,12 @@ impl TreeCopy {
     }
 
     async fn parent_of(&self, dir: InodeNo) -> Result<Opened<'_>, FsError> {
-        self.adopt(self.run(self.fs.lookup(dir, DOT_DOT)).await?.ino).await
+        self.read_referenced(self.run(self.fs.lookup(dir, DOT_DOT)).await?.ino).await
     }
 
     async fn name_of(&self, dir: InodeNo, ino: InodeNo) -> Result<Option<Vec<u8>>, FsError> {
         if dir == self.scratch {
-            return Ok(Some(ino.get().to_string().into_bytes()));
+            return Ok(Some(scratch_name(ino)));
         }
         let mut cookie = Some(0);
         while let Some(after) = cookie {
@@ -225,6 +225,6 @@ impl TreeCopy {
     }
 }
 
-fn names_of(entries: Vec<DirEntry>) -> Vec<Vec<u8>> {
+pub(super) fn names_of(entries: Vec<DirEntry>) -> Vec<Vec<u8>> {
     entries.into_iter().filter(|entry| !entry.is_special()).map(|entry| entry.name).collect()
 }

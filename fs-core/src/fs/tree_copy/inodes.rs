@@ -48,7 +48,7 @@ pub(super) fn change_time(dinode: &Dinode) -> NonZeroU64 {
 
 impl TreeCopy {
     /// Reads an inode, and takes over a reference to it.
-    pub(super) async fn adopt(&self, ino: InodeNo) -> Result<Opened<'_>, FsError> {
+    pub(super) async fn read_referenced(&self, ino: InodeNo) -> Result<Opened<'_>, FsError> {
         let reference = self.fs.volume.refs.adopt(ino);
         Ok(Opened { dinode: self.dinode(ino).await?, reference })
     }
@@ -68,7 +68,7 @@ impl TreeCopy {
 
     pub(super) async fn open(&self, ino: InodeNo) -> Result<Opened<'_>, FsError> {
         self.run(handle::by_number(&self.fs.volume, ino)).await?;
-        self.adopt(ino).await
+        self.read_referenced(ino).await
     }
 
     /// `None`: the inode has been removed.
@@ -101,12 +101,8 @@ impl TreeCopy {
     async fn update_by_number(&self, ino: InodeNo, copied: Copied, change: Change) -> Result<(), FsError> {
         let began = self.now();
         let Some(source) = self.reopen(ino, copied.formal).await? else {
-            let mut copies = self.copies.lock();
-            // The number may already be that of a new inode of the tree.
-            if copies.get(&ino).is_some_and(|present| present.formal == copied.formal) {
-                copies.remove(&ino);
-            }
-            return Ok(());
+            // Without a further round, the unfinished copy of the inode would stay.
+            return if self.is_point_in_time { Ok(()) } else { self.remove_entry(copied).await };
         };
         let target = self.open_target(copied).await?;
         if source.dinode.kind == FileKind::Directory {

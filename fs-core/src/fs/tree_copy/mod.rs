@@ -1,7 +1,7 @@
 //! Copies a directory tree while programs on any node change it.
 //!
 //! The copy runs in *rounds*. The first copies everything, and each later one the parts that a [watch](crate::watch) on
-//! all members has recorded meanwhile. Once the rounds are short, the members hold the writers of the tree.
+//! all members has recorded meanwhile. Once the rounds are short, the members pause the writers of the tree.
 //!
 //! Invariants
 //! * An inode is watched before it is read.
@@ -11,13 +11,14 @@
 //!   without a difference also completes the copy.
 //! * The host cannot look into the *scratch directory*, which contains the copy, so its caches stay valid.
 //!
-//! This cannot run through the kernel, where a held operation keeps its directory locked.
+//! This cannot run through the kernel, where a paused operation keeps its directory locked.
 
 mod calls;
 mod content;
 mod entries;
 mod inodes;
 mod rounds;
+mod scratch;
 mod wire;
 
 use std::collections::BTreeMap;
@@ -36,13 +37,12 @@ use super::{Fs, OpFuture};
 use crate::error::FsError;
 use crate::interrupt::interruptible_by;
 use crate::types::InodeNo;
-pub use crate::watch::Mappings;
 use crate::watch::changes::Changes;
+pub use crate::watch::{INODES_MAX, Mappings, PAUSE_MAX};
 
-/// The name of the copy in the scratch directory. The other entries there are files that the source has lost. They must
-/// be removed before the copy is used, because they count as its hard links.
+/// The name of the copy in the scratch directory.
 pub const NAME: &str = "copy";
-/// A step ends soon after this time.
+/// A step takes no further work after this time. One that pauses the writers takes up to five seconds more.
 const STEP: Duration = Duration::from_secs(1);
 
 /// The state of a copy after a step.
@@ -53,15 +53,15 @@ pub enum Outcome {
     Unfinished,
     /// It is complete, but not durable yet.
     Complete {
-        /// How long the last hold has taken.
-        held: Duration,
+        /// How long the last pause has taken.
+        paused: Duration,
     },
     /// The source changes too fast. Further steps try again.
     Busy {
         /// The file or directory whose changes took longest, from the top of the source.
         path: Vec<u8>,
-        /// False if a member cannot hold writers.
-        was_held: bool,
+        /// False if a member cannot pause writers.
+        was_paused: bool,
     },
 }
 
@@ -85,7 +85,7 @@ pub struct TreeCopy {
     is_point_in_time: bool,
     watch: ClusterWatch,
     rounds: Rounds,
-    /// A step takes no further work after this time.
+    /// The end of the present step or pause.
     deadline: Duration,
     /// By the inode of the source.
     copies: Mutex<BTreeMap<InodeNo, Copied>>,
@@ -112,6 +112,7 @@ impl TreeCopy {
             if !fs.is_shared() {
                 return Err(FsError::Unsupported("a copy needs a shared mount"));
             }
+            fs.check_not_scratch(scratch)?;
             let _running = fs.copying.read().await;
             let mut copy = Self {
                 fs: Arc::clone(&fs),
@@ -199,7 +200,7 @@ impl TreeCopy {
 }
 
 impl Fs {
-    /// Lets copies see and hold the host's mappings. Only the first call has an effect.
+    /// Lets copies see and pause the host's mappings. Only the first call has an effect.
     #[doc(hidden)]
     pub fn set_mappings(&self, mappings: Box<dyn Mappings>) {
         self.volume.disk.watches.mappings.set(mappings).ok();

@@ -1,4 +1,4 @@
-//! Decides when a copy holds the writers, when it is complete, and when it gives up.
+//! Decides when a copy pauses the writers, when it is complete, and when it gives up.
 
 use std::ops::Bound;
 use std::time::Duration;
@@ -10,30 +10,32 @@ use super::wire::Request;
 use super::{Outcome, TreeCopy};
 use crate::error::FsError;
 use crate::types::InodeNo;
-use crate::watch::HOLD_MAX;
+use crate::watch::PAUSE_MAX;
 use crate::watch::changes::{Change, Part};
 
-/// After a round that is shorter, the next ones probably fit into a hold.
+/// After a round that is shorter, the next ones probably fit into a pause.
 const SHORT_ROUND: Duration = Duration::from_millis(300);
-/// After a round that is longer, one failed hold ends the attempt.
+/// After a round that is longer, one failed pause ends the attempt.
 const LONG_ROUND: Duration = Duration::from_secs(6);
-const HOLDS_MAX: u32 = 3;
-/// How long the writers run after a failed hold.
+const PAUSES_MAX: u32 = 3;
+/// How long the writers run after a failed pause.
 const REST: Duration = Duration::from_secs(3);
-/// How long a hold waits for the running operations before it asks again.
+/// How long a pause waits for the running operations before it asks again.
 const POLL: Duration = Duration::from_millis(2);
 /// The inodes that a scan reads concurrently.
 const SCAN_BATCH: usize = 64;
 
 #[derive(Default)]
 pub(super) struct Rounds {
-    /// The start of the present round. `None` after a failed attempt.
+    /// The start of the present round. `None` between two rounds.
     began: Option<Duration>,
     /// The duration of the previous round.
     previous: Option<Duration>,
-    failed_holds: u32,
+    failed_pauses: u32,
     /// The position of a scan in progress.
     scan: Option<Bound<InodeNo>>,
+    /// Set once the copy equals its source: how long the last pause has taken.
+    completion: Option<Duration>,
 }
 
 impl TreeCopy {
@@ -48,6 +50,14 @@ impl TreeCopy {
 
     pub(super) async fn run_rounds(&mut self) -> Result<Outcome, FsError> {
         loop {
+            if let Some(paused) = self.rounds.completion {
+                self.watch.end(&self.fs).await;
+                return Ok(if self.empty_scratch().await? {
+                    Outcome::Complete { paused }
+                } else {
+                    Outcome::Unfinished
+                });
+            }
             let Some(began) = self.rounds.began else {
                 self.begin_round().await;
                 continue;
@@ -57,16 +67,22 @@ impl TreeCopy {
                     return Ok(Outcome::Unfinished);
                 }
                 if self.pending.lock().0.is_empty() {
-                    return Ok(Outcome::Complete { held: Duration::ZERO });
+                    self.rounds.completion = Some(Duration::ZERO);
+                    continue;
                 }
             }
             if !self.update_pending().await? {
                 return Ok(Outcome::Unfinished);
             }
             if !self.is_point_in_time {
-                return Ok(Outcome::Complete { held: Duration::ZERO });
+                self.rounds.completion = Some(Duration::ZERO);
+                continue;
             }
-            // Otherwise the writes of a hold could wait for those of this round.
+            // A postponed rename may need a directory from there.
+            if self.postponed.get_mut().0.is_empty() && !self.empty_scratch().await? {
+                return Ok(Outcome::Unfinished);
+            }
+            // Otherwise the writes of a pause could wait for those of this round.
             self.run(self.fs.volume.journal.sync()).await?;
             self.rounds.began = None;
             if let Some(outcome) = self.end_round(self.now().saturating_sub(began)).await? {
@@ -78,7 +94,7 @@ impl TreeCopy {
     async fn begin_round(&mut self) {
         self.rounds.began = Some(self.now());
         *self.slowest.get_mut() = None;
-        self.collect(&Request::Release).await;
+        self.collect(&Request::Resume).await;
         if !self.watch.is_lost() {
             return;
         }
@@ -91,38 +107,39 @@ impl TreeCopy {
         self.rounds.scan = Some(Bound::Unbounded);
     }
 
-    /// Returns `None` if another round follows.
+    /// Returns the outcome if the source is too busy.
     async fn end_round(&mut self, took: Duration) -> Result<Option<Outcome>, FsError> {
         tracing::debug!(took_ms = took.as_millis(), read_bytes = self.progress().read_bytes, "a round has ended");
         let is_shrinking = self.rounds.previous.replace(took).is_none_or(|previous| took < previous * 3 / 4);
         if took > SHORT_ROUND && is_shrinking {
             return Ok(None);
         }
-        let was_held = !self.watch.is_lost();
-        if was_held && let Some(held) = self.hold().await? {
-            return Ok(Some(Outcome::Complete { held }));
+        let was_paused = !self.watch.is_lost();
+        if was_paused && let Some(paused) = self.pause().await? {
+            self.rounds.completion = Some(paused);
+            return Ok(None);
         }
-        self.collect(&Request::Release).await;
+        self.collect(&Request::Resume).await;
         self.rounds.previous = None;
-        self.rounds.failed_holds += 1;
-        if self.rounds.failed_holds == HOLDS_MAX || took > LONG_ROUND {
-            self.rounds.failed_holds = 0;
+        self.rounds.failed_pauses += 1;
+        if self.rounds.failed_pauses == PAUSES_MAX || took > LONG_ROUND {
+            self.rounds.failed_pauses = 0;
             let slowest = self.slowest.get_mut().map_or(self.source, |(_, ino)| ino);
-            return Ok(Some(Outcome::Busy { path: self.path_of(slowest).await?, was_held }));
+            return Ok(Some(Outcome::Busy { path: self.path_of(slowest).await?, was_paused }));
         }
-        if was_held {
+        if was_paused {
             self.fs.unless_unmounting(self.fs.volume.env.sleep(REST)).await;
         }
         Ok(None)
     }
 
-    /// Holds the writers until no change is left, and returns how long that took. `None`: the hold has failed.
-    async fn hold(&mut self) -> Result<Option<Duration>, FsError> {
+    /// Pauses the writers until no change is left, and returns how long that took. `None`: the pause has failed.
+    async fn pause(&mut self) -> Result<Option<Duration>, FsError> {
         let began = self.now();
-        self.deadline = began + HOLD_MAX;
+        self.deadline = began + PAUSE_MAX;
         *self.slowest.get_mut() = None;
         loop {
-            self.collect(&Request::Hold).await;
+            self.collect(&Request::Pause).await;
             if self.watch.is_lost() {
                 return Ok(None);
             }
@@ -143,7 +160,7 @@ impl TreeCopy {
                 self.pending.lock().add(ino, part);
             }
         };
-        self.watch.send_to_all(&self.fs, request, &note).await;
+        self.watch.collect(&self.fs, request, &note).await;
         let mut postponed = std::mem::take(&mut *self.postponed.lock());
         while let Some((ino, part)) = postponed.pop() {
             note(ino, &part);

@@ -4,14 +4,15 @@ use crate::fs::shipping::wire::{ENTRIES_MAX, Fields, decode, encode, is_ordinary
 use crate::types::InodeNo;
 use crate::watch::changes::{Changes, Part};
 
-/// The most changes of a reply.
-const ITEMS_MAX: usize = 1024;
+/// The most inodes of a request, and the most changes of a reply.
+pub(super) const ITEMS_MAX: usize = 1024;
 
 const BEGIN: u8 = 32;
 const ADD: u8 = 33;
-const HOLD: u8 = 34;
-const RELEASE: u8 = 35;
-const END: u8 = 36;
+const REMOVE: u8 = 34;
+const PAUSE: u8 = 35;
+const RESUME: u8 = 36;
+const END: u8 = 37;
 const DONE: u8 = 96;
 const MORE: u8 = 97;
 const ENDED: u8 = 98;
@@ -23,10 +24,11 @@ const ENTRY: [u64; 2] = [1, 0];
 pub(super) enum Request {
     Begin,
     Add(Vec<InodeNo>),
-    /// Holds the writers, and collects the changes.
-    Hold,
-    /// Ends a hold if there is one, and collects the changes.
-    Release,
+    Remove(Vec<InodeNo>),
+    /// Pauses the writers, and collects the changes.
+    Pause,
+    /// Ends a pause if there is one, and collects the changes.
+    Resume,
     End,
 }
 
@@ -35,8 +37,9 @@ impl Request {
         let (kind, inodes) = match self {
             Self::Begin => (BEGIN, &[][..]),
             Self::Add(inodes) => (ADD, &inodes[..]),
-            Self::Hold => (HOLD, &[][..]),
-            Self::Release => (RELEASE, &[][..]),
+            Self::Remove(inodes) => (REMOVE, &inodes[..]),
+            Self::Pause => (PAUSE, &[][..]),
+            Self::Resume => (RESUME, &[][..]),
             Self::End => (END, &[][..]),
         };
         encode(kind, &Vec::from_iter([id].into_iter().chain(inodes.iter().map(|ino| ino.get()))), &[])
@@ -47,11 +50,13 @@ impl Request {
         let Fields { kind, numbers, .. } =
             bytes.first().filter(|kind| (BEGIN..=END).contains(kind)).and_then(|_| decode(bytes))?;
         let (&id, inodes) = numbers.split_first()?;
+        let inodes = inodes.iter().map(|ino| InodeNo::new(*ino)).collect::<Option<_>>()?;
         let request = match kind {
             BEGIN => Self::Begin,
-            ADD => Self::Add(inodes.iter().map(|ino| InodeNo::new(*ino)).collect::<Option<_>>()?),
-            HOLD => Self::Hold,
-            RELEASE => Self::Release,
+            ADD => Self::Add(inodes),
+            REMOVE => Self::Remove(inodes),
+            PAUSE => Self::Pause,
+            RESUME => Self::Resume,
             _ => Self::End,
         };
         Some((id, request))

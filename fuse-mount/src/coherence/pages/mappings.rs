@@ -1,4 +1,4 @@
-//! Lets a tree copy see the stores to mappings, and hold further ones.
+//! Lets a tree copy see the stores to mappings, and pause further ones.
 
 use std::sync::Arc;
 
@@ -17,7 +17,7 @@ impl Mappings for KernelMappings {
     fn write_back<'a>(
         &'a self,
         is_selected: &'a (dyn Fn(InodeNo) -> bool + Sync),
-        hold: BoxFuture<'static, ()>,
+        pause: BoxFuture<'static, ()>,
     ) -> BoxFuture<'a, ()> {
         Box::pin(async move {
             let cache = &self.0;
@@ -27,7 +27,7 @@ impl Mappings for KernelMappings {
             let begin = |node: &FuseNodeId| cache.begin_invalidation(*node, ALL, true);
             let parking: Vec<PageInvalidation> = nodes.iter().map(begin).collect();
             cache.clock.spawn(async move {
-                hold.await;
+                pause.await;
                 drop(parking);
             });
             let write_back = |node| cache.write_back_mappings(node, &ALL);

@@ -151,6 +151,7 @@ fn beside_a_node_of_0_3_0_a_busy_file_is_named_and_a_retry_copies_only_changes()
     let peer = Detached::mount_of(&old, site.volume.image(), site.scratch.path("old"), "node=old,addr=127.0.0.1");
     let shell = |script: &str| bash(&format!("cd $1; {script}"), [peer.path(".lunfs-csi/volumes/a")]).ok().stdout;
     shell("mkdir -p logs one/two/three; head -c 16M /dev/urandom >one/two/three/large; ln one/two/three/large link");
+    shell("mkdir -p gone/below; head -c 8M /dev/zero >gone/below/file");
     let mut log = File::create(peer.path(".lunfs-csi/volumes/a/logs/busy")).unwrap();
     let is_stopped = AtomicBool::new(false);
     let name = std::thread::scope(|scope| {
@@ -175,14 +176,20 @@ fn beside_a_node_of_0_3_0_a_busy_file_is_named_and_a_retry_copies_only_changes()
     let scratch = fs::read_dir(site.scratch.path("controller/.lunfs-csi/staging")).unwrap().next().unwrap().unwrap();
     assert_eq!(scratch.path().join("copy").metadata().unwrap_err().kind(), ErrorKind::PermissionDenied);
     let identify = |path: PathBuf| path.metadata().map(|it| (it.ino(), it.nlink())).unwrap();
-    let large = identify(peer.path(".lunfs-csi/staging").join(scratch.file_name()).join("copy/link"));
+    let staged = peer.path(".lunfs-csi/staging").join(scratch.file_name());
+    let large = identify(staged.join("copy/link"));
     drop(scratch);
     // The directories change places, so the copy has to undo their nesting first.
-    shell("mv one/two/three .; mv one three/two; mv three one; rm link");
+    shell("rm -r gone; mv one/two/three .; mv one three/two; mv three one; rm link");
     site.ok(&snapshot(&name, "a"));
     let copy = site.scratch.path("controller/.lunfs-csi/snapshots").join(&name);
     assert_eq!(description(&copy), description(&volume(&site, "a")));
     assert_eq!(identify(copy.join("one/large")), (large.0, 1));
+    let mut used = [0; 20];
+    let len = rustix::fs::getxattr(&copy, "trusted.lunfs-csi.used", &mut used).unwrap();
+    // The labels take one block.
+    let du = bash("echo $(($(du -sB1 $1 | cut -f1) - 4096))", [copy]).text();
+    assert_eq!(String::from_utf8_lossy(&used[..len]), du.trim(), "removed files count");
     peer.umount();
     site.ok(&delete("a"));
     site.end();
