@@ -116,11 +116,12 @@ impl Controller {
     }
 
     async fn remove(&self, parent: &'static str, name: String) -> tonic::Result<()> {
+        self.copies.check_not_running(parent, &name)?;
         let id = name.clone();
         let work = move |pool: &Pool| delete(&pool.open_root()?, parent, &name).or_status("delete the directory");
         self.workers.run(id.clone(), work).await?;
         self.trash.wake();
-        tracing::info!(volume = id, "deleted");
+        tracing::info!(directory = parent, id, "deleted");
         Ok(())
     }
 

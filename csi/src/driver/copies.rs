@@ -39,6 +39,10 @@ pub(super) struct Copies {
     suspended: Arc<Mutex<HashMap<String, (Attempt, Instant)>>>,
 }
 
+fn key_of(parent: &str, name: &str) -> String {
+    format!("{parent}/{name}")
+}
+
 impl Copies {
     pub(super) fn new(pool: Arc<Pool>, trash: Trash, timeout: Duration) -> Self {
         let threads = Arc::new(Semaphore::new(THREADS_MAX));
@@ -49,7 +53,7 @@ impl Copies {
     pub(super) async fn ensure(&self, order: Order, caller_timeout: Option<Duration>) -> tonic::Result<()> {
         let deadline = Instant::now() + caller_timeout.map_or(self.timeout, |timeout| timeout - timeout / 10);
         let subject = format!("the copy of {} to {}", order.source, order.name);
-        let key = format!("{}/{}", order.parent, order.name);
+        let key = key_of(order.parent, &order.name);
         let mut updates = self.join(&key, order);
         loop {
             let job = updates.borrow_and_update().clone();
@@ -70,6 +74,16 @@ impl Copies {
                     return Err(self.pool.with_health(Code::DeadlineExceeded, &failure));
                 }
                 Err(_) => return Err(Status::deadline_exceeded(format!("{subject} is in progress: {progress}"))),
+            }
+        }
+    }
+
+    /// Refuses the deletion of a copy that would appear afterwards.
+    pub(super) fn check_not_running(&self, parent: &str, name: &str) -> tonic::Result<()> {
+        match self.jobs.lock().get(&key_of(parent, name)).map(|job| job.borrow().clone()) {
+            None | Some(Job::Ended(_)) => Ok(()),
+            Some(_) => {
+                Err(Status::aborted(format!("the copy to {name} is in progress; a retry deletes it afterwards")))
             }
         }
     }

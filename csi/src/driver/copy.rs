@@ -106,8 +106,12 @@ impl Attempt {
         let command = ExtendedCommand::CopyTree { source, scratch, is_point_in_time: self.order.is_point_in_time };
         let reply = pool.daemon()?.call_extended(command);
         // A deleted volume is moved to the trash before it is emptied.
-        if inode_of(&pool.open_volume(&self.order.source)?)? != source {
-            return Err(Status::not_found(format!("{} was replaced during the copy", self.order.source)));
+        let present = match pool.open_volume(&self.order.source) {
+            Err(status) if status.code() == Code::NotFound => None,
+            opened => Some(inode_of(&opened?)?),
+        };
+        if present != Some(source) {
+            return Err(Status::not_found(format!("{} was deleted during its copy", self.order.source)));
         }
         let report = serde_json::from_value::<Report>(reply.map_err(|error| self.explain(&error))?);
         let report = report.map_err(|error| Status::internal(format!("cannot read the daemon's reply: {error}")))?;
@@ -141,21 +145,23 @@ impl Attempt {
 
     pub(super) fn describe(&self, report: &Report) -> String {
         let total = if self.used_bytes > 0 { format!(" of {}", self.used_bytes.div_ceil(MIB)) } else { String::new() };
-        format!("{} files and {}{total} MiB so far", report.inodes, report.used_bytes / MIB)
+        let [used, read] = [report.used_bytes, report.read_bytes].map(|bytes| bytes / MIB);
+        format!("{} files and {used}{total} MiB so far; {read} MiB read, with later changes", report.inodes)
     }
 
     /// The error for a report of [`State::Busy`].
     pub(super) fn busy(&self, report: &Report) -> Option<Status> {
         let State::Busy { path, was_paused } = &report.state else { return None };
-        let cause = if *was_paused {
-            format!("changes too fast for a pause of {} s", PAUSE_MAX.as_secs_f32())
+        let (cause, remedy) = if *was_paused {
+            (format!("changes too fast for a pause of {} s", PAUSE_MAX.as_secs_f32()), "Slow down its writers")
         } else {
-            "has changed, and a node cannot pause its writers: it runs an older release, or is joining or failing"
-                .to_owned()
+            let cause =
+                "has changed, and a node cannot pause writers: it runs an older release, or is joining or failing";
+            (cause.to_owned(), "Upgrade all nodes, or stop the writers")
         };
         Some(Status::failed_precondition(format!(
-            "cannot copy {} at one moment: '{path}' {cause}. A retry copies only the changes. Slow down or stop its \
-             writers, or use their backup mode and a class with pointInTime: \"false\"",
+            "cannot copy {} at one moment: '{path}' {cause}. A retry copies only the changes. {remedy}, or use \
+             their backup mode and a class with pointInTime: \"false\"",
             self.order.source
         )))
     }

@@ -205,6 +205,7 @@ fn a_long_copy_reports_its_progress_and_a_blocked_one_the_pool() {
         let (code, message) = site.controller.call_within("100m", &call).unwrap_err();
         assert!(code == DEADLINE_EXCEEDED && message.contains("is in progress"), "{message}");
     }
+    site.fails(ABORTED, &Call("Controller/DeleteSnapshot", EMPTY.with(1, "s")));
     site.controller.process.kill().unwrap();
     site.controller = Plugin::start(site.scratch.dir(), "controller", "200ms");
     let names_pool = |(code, message): (i32, String)| code == DEADLINE_EXCEEDED && message.contains("FROZEN");
