@@ -1,7 +1,7 @@
 //! Copies a directory tree while programs on any node change it.
 //!
-//! The copy runs in *rounds*. The first copies everything, and each later one the parts that a [watch](crate::watch) on
-//! all members has recorded meanwhile. Once the rounds are short, the members pause the writers of the tree.
+//! The copy runs in *rounds*. The first copies everything, and each later one the parts that a *watch* on all members
+//! has recorded meanwhile. Once the rounds are short, the members pause the writers of the tree.
 //!
 //! Invariants
 //! * An inode is watched before it is read.
