@@ -24,7 +24,6 @@ use crate::ranges::RangeLocks;
 use crate::stats::Meter;
 use crate::types::{BlockAddr, InodeNo};
 use crate::unreadable::UnreadableBlocks;
-use crate::watch::Watches;
 
 /// Largest transfer, in bytes.
 pub const TRANSFER_BYTES_MAX: usize = 1 << 20;
@@ -58,7 +57,6 @@ pub struct Disk {
     /// The latest ctime in any attributes that an operation has returned, in milliseconds.
     pub(crate) ctime_reported_ms: AtomicI64,
     pub(crate) credentials: OnceLock<Box<dyn CallerCredentials>>,
-    pub(crate) watches: Watches,
     /// The bytes that reads of file data may still allocate.
     read_budget: Semaphore,
     prefetch_budget: Semaphore,
@@ -86,7 +84,6 @@ impl Disk {
             data_runs: DataRuns::default(),
             ctime_reported_ms: AtomicI64::new(i64::MIN),
             credentials: OnceLock::new(),
-            watches: Watches::default(),
             read_budget: Semaphore::new(READ_BUDGET_BYTES as usize),
             prefetch_budget: Semaphore::new(PREFETCH_BUDGET_BYTES as usize),
             patterns: Patterns::default(),

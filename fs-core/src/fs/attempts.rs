@@ -5,6 +5,7 @@ use std::pin::pin;
 use super::Fs;
 use crate::error::FsError;
 use crate::glock::restart;
+use crate::interrupt::unless_interrupted;
 use crate::ops::space_retry::SpaceRetry;
 use crate::types::options::{Replay, Synchronous};
 use crate::types::{Attr, InodeNo, WriteFlags};
@@ -18,7 +19,11 @@ impl Fs {
         &'a self,
         parts: [(InodeNo, Part<&'a [u8]>); N],
     ) -> Result<Changing<'a, N>, FsError> {
-        self.volume.disk.watches.begin_change(&self.volume.env, parts).await
+        let (watches, env) = (&self.volume.glocks.watches, &self.volume.env);
+        if let Some(end) = watches.end_of_pause(env, &parts) {
+            unless_interrupted(end).await?;
+        }
+        Ok(watches.begin_change(&**env, parts))
     }
 
     pub(super) async fn begin_write(
@@ -30,7 +35,8 @@ impl Fs {
     ) -> Result<Changing<'_, 1>, FsError> {
         let parts = [(ino, if flags.append { Part::ATTRIBUTES } else { Part::range(offset, len as u64) })];
         if flags.from_cache {
-            return Ok(self.volume.disk.watches.begin_unpaused_change(&*self.volume.env, parts));
+            // A pause depends on page writeback.
+            return Ok(self.volume.glocks.watches.begin_change(&*self.volume.env, parts));
         }
         self.begin_change(parts).await
     }

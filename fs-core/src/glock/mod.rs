@@ -57,6 +57,7 @@ use crate::interrupt;
 use crate::stats::ContentionTable;
 use crate::types::InodeNo;
 use crate::types::fast::{HashMap, make_room, shrink};
+use crate::watch::Watches;
 pub(crate) use deferred::PendingTimestamp;
 use hold::HoldPolicy;
 pub use peer_access::PageFreezeGuard;
@@ -81,6 +82,7 @@ pub struct Glocks {
     demote_queue: Arc<DemoteQueue>,
     hold_policy: HoldPolicy,
     pub(crate) routes: Routes,
+    pub(crate) watches: Watches,
     /// The files that this node has written in deferred mode, with the timestamps that their dinodes still lack.
     pub(crate) pending_timestamps: Mutex<BTreeMap<InodeNo, PendingTimestamp>>,
     inbox: Option<payload::PayloadInbox>,
@@ -121,6 +123,7 @@ impl Glocks {
             demote_queue,
             hold_policy: HoldPolicy::default(),
             routes: Routes::default(),
+            watches: Watches::default(),
             pending_timestamps: Mutex::default(),
             inbox: None,
             is_referenced,

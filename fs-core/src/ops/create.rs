@@ -237,7 +237,7 @@ pub(super) async fn stage_inode<'v>(
     let tag = directory::tag_of(volume, dir.ino).await?.inherited();
     let AllocatedInode { mut stage, ino, generation, new_guard } =
         allocate_and_lock(volume, dir.ino, goal(volume, dir, name.unwrap_or_default(), new.kind()), caller).await?;
-    volume.disk.watches.note_reuse(ino);
+    volume.glocks.watches.note_reuse(ino);
     let mut inode = new_dinode(&stage, dir, ino, generation, inherited.permissions, Caller { uid, ..caller }, new);
     if name.is_none() {
         inode.nlink = 0;

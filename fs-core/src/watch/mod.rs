@@ -19,8 +19,6 @@ use tokio::sync::watch;
 
 use self::changes::{Changes, Part};
 use crate::env::Env;
-use crate::error::FsError;
-use crate::interrupt::unless_interrupted;
 use crate::types::InodeNo;
 
 /// The longest pause.
@@ -48,12 +46,6 @@ pub trait Mappings: Send + Sync {
 pub(crate) struct Watches {
     state: Mutex<State>,
     pub(crate) mappings: OnceLock<Box<dyn Mappings>>,
-}
-
-impl std::fmt::Debug for Watches {
-    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        formatter.debug_struct("Watches").finish_non_exhaustive()
-    }
 }
 
 #[derive(Default)]
@@ -121,29 +113,22 @@ impl Watch {
 }
 
 impl Watches {
-    /// Begins an operation that changes `parts`, after a pause of their inodes has ended.
-    ///
-    /// # Errors
-    /// `Interrupted`.
-    pub(crate) async fn begin_change<'a, const N: usize>(
-        &'a self,
-        env: &'a Arc<dyn Env>,
-        parts: [(InodeNo, Part<&'a [u8]>); N],
-    ) -> Result<Changing<'a, N>, FsError> {
-        let paused = self.state.lock().watches.values().find_map(|watch| {
+    /// The end of the pause for which an operation must wait before it changes `parts`. It waits for one pause at most,
+    /// however many copies follow each other.
+    pub(crate) fn end_of_pause(
+        &self,
+        env: &Arc<dyn Env>,
+        parts: &[(InodeNo, Part<&[u8]>)],
+    ) -> Option<BoxFuture<'static, ()>> {
+        self.state.lock().watches.values().find_map(|watch| {
             let pause =
                 watch.pause.as_ref().filter(|pause| pause.blocks_operations && env.monotonic() < pause.until)?;
             parts.iter().any(|(ino, _)| watch.inodes.contains(ino.get())).then(|| pause.end(env))
-        });
-        // The operation waits for one pause at most, however many copies follow each other.
-        if let Some(end) = paused {
-            unless_interrupted(end).await?;
-        }
-        Ok(self.begin_unpaused_change(&**env, parts))
+        })
     }
 
-    /// As [`Watches::begin_change`], for page writeback, which a pause depends on.
-    pub(crate) fn begin_unpaused_change<'a, const N: usize>(
+    /// Begins an operation that changes `parts`.
+    pub(crate) fn begin_change<'a, const N: usize>(
         &'a self,
         env: &'a dyn Env,
         parts: [(InodeNo, Part<&'a [u8]>); N],

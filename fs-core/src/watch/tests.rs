@@ -54,7 +54,7 @@ fn collect(watches: &Watches) -> Option<Vec<Part<Vec<u8>>>> {
 #[tokio::test]
 async fn an_operation_from_before_the_watch_counts_until_its_end() {
     let (watches, env) = set_up();
-    let running = watches.begin_change(&env, [(WATCHED, Part::range(0, 1)), (OTHER, Part::ALL)]).await.unwrap();
+    let running = watches.begin_change(&*env, [(WATCHED, Part::range(0, 1)), (OTHER, Part::ALL)]);
     watch(&watches, &*env);
     for _ in 0..2 {
         assert_eq!(collect(&watches).unwrap(), [Part::ATTRIBUTES]);
@@ -67,7 +67,7 @@ async fn an_operation_from_before_the_watch_counts_until_its_end() {
 #[tokio::test]
 async fn a_pause_delays_only_watched_inodes_and_ends_without_its_copy() {
     let (watches, env) = set_up();
-    let change = |ino| Box::pin(watches.begin_change(&env, [(ino, Part::ALL)]).map(drop));
+    let change = |ino| watches.end_of_pause(&env, &[(ino, Part::ALL)]).unwrap_or_else(|| Box::pin(async {}));
     watch(&watches, &*env);
     watches.pause(&env, 1).await.unwrap();
     assert!(change(OTHER).now_or_never().is_some());
@@ -89,13 +89,13 @@ async fn a_reused_number_is_not_watched_and_a_large_record_ends_the_watch() {
     let (watches, env) = set_up();
     watch(&watches, &*env);
     watches.note_reuse(WATCHED);
-    drop(watches.begin_unpaused_change(&*env, [(WATCHED, Part::ALL)]));
+    drop(watches.begin_change(&*env, [(WATCHED, Part::ALL)]));
     assert_eq!(collect(&watches).unwrap(), []);
 
     let inodes = Vec::from_iter((1..=8).filter_map(InodeNo::new));
     watches.add(&*env, 1, &inodes).unwrap();
     for ino in inodes {
-        drop(watches.begin_unpaused_change(&*env, [(ino, Part::range(0, 1 << 43))]));
+        drop(watches.begin_change(&*env, [(ino, Part::range(0, 1 << 43))]));
     }
     assert_eq!(collect(&watches), None);
 }

@@ -102,7 +102,7 @@ impl Fs {
     }
 
     async fn execute_watch_request(&self, id: u64, request: &Request) -> Option<Reply> {
-        let (watches, env) = (&self.volume.disk.watches, &self.volume.env);
+        let (watches, env) = (&self.volume.glocks.watches, &self.volume.env);
         match request {
             Request::Begin => watches.begin(&**env, id)?,
             Request::Add(inodes) => watches.add(&**env, id, inodes)?,

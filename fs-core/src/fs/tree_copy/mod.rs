@@ -203,7 +203,7 @@ impl Fs {
     /// Lets copies see and pause the host's mappings. Only the first call has an effect.
     #[doc(hidden)]
     pub fn set_mappings(&self, mappings: Box<dyn Mappings>) {
-        self.volume.disk.watches.mappings.set(mappings).ok();
+        self.volume.glocks.watches.mappings.set(mappings).ok();
     }
 
     /// Refuses the host's access to the entries of a scratch directory.

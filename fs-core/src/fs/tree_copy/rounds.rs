@@ -100,7 +100,7 @@ impl TreeCopy {
         }
         self.watch.begin(&self.fs).await;
         // A peer writes back its mappings when the scan takes the glock.
-        if let Some(mappings) = self.fs.volume.disk.watches.mappings.get() {
+        if let Some(mappings) = self.fs.volume.glocks.watches.mappings.get() {
             let is_copied = |ino| self.copies.lock().contains_key(&ino);
             self.fs.unless_unmounting(mappings.write_back(&is_copied, Box::pin(async {}))).await;
         }
