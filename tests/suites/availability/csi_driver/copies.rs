@@ -32,7 +32,7 @@ fn a_clone_and_a_restored_snapshot_equal_their_source_also_after_kills() {
     site.ok(&create("a", 8 * MIB));
     bash(FILL, [volume(&site, "a")]).ok();
     let original = bash(DESCRIBE, [volume(&site, "a")]).ok().stdout;
-    for step in [("mkdirat", 2), ("fremovexattr", 1), ("fsetxattr", 4), ("ioctl", 3)] {
+    for step in [("mkdirat", 2), ("fremovexattr", 1), ("fsetxattr", 4), ("ioctl", 2)] {
         site.interrupt(step, &copy("clone", 8 * MIB, VOLUME, "a"));
     }
     assert_eq!(site.ok(&copy("clone", 8 * MIB, VOLUME, "a")).message(1).message(4).message(VOLUME).text(1), "a");
