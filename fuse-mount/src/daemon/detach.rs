@@ -3,6 +3,9 @@
 //! The daemon's standard output is a pipe to the command. It carries one report, an exit status and a line of text, and
 //! is then closed. The daemon is a new executable image and not a mere fork, so that it inherits no state from the
 //! command's threads and locks.
+//!
+//! The caller of mount(8) may read its output until end of file. The daemon therefore moves both pipes to descriptors
+//! that no child inherits before it starts any process, and closes them when it reports.
 
 // Inherited descriptors can be closed only by their numbers.
 #![allow(unsafe_code)]
@@ -14,6 +17,7 @@ use std::os::fd::AsFd;
 use std::os::unix::process::CommandExt;
 use std::process::{Command, Stdio};
 
+use node::linux::progress;
 use rustix::event::{PollFd, PollFlags, Timespec};
 use support::proc;
 use tokio::io::AsyncReadExt;
@@ -115,7 +119,9 @@ impl Reporter {
         lift_resource_limits();
         let pipe = File::from(io::stdout().as_fd().try_clone_to_owned()?);
         let null = File::options().read(true).write(true).open("/dev/null")?;
+        progress::redirect(io::stderr().as_fd().try_clone_to_owned().ok().map(File::from));
         rustix::stdio::dup2_stdout(&null)?;
+        rustix::stdio::dup2_stderr(&null)?;
         // Until it reports, the daemon still receives the terminal's signals. It ignores them, notices an interrupted
         // mount command through the pipe, and leaves the cluster cleanly.
         for signal in [libc::SIGINT, libc::SIGQUIT, libc::SIGTSTP, libc::SIGHUP] {
@@ -150,9 +156,7 @@ impl Reporter {
         // either.
         rustix::process::setsid().ok();
         let is_delivered = pipe.write_all(format!("{status} {message}\n").as_bytes()).is_ok();
-        if let Ok(null) = File::options().read(true).write(true).open("/dev/null") {
-            rustix::stdio::dup2_stderr(&null).ok();
-        }
+        progress::redirect(None);
         is_delivered
     }
 }

@@ -1,11 +1,12 @@
 //! Tells the user of mount(8) what a slow mount is waiting for.
 //!
-//! The daemon shares the standard error of mount(8) until it has reported. Messages are written by a thread of their
+//! The daemon keeps the standard error of mount(8) until it has reported. Messages are written by a thread of their
 //! own, so a terminal that blocks cannot delay heartbeats.
 
-use std::io::Write;
-use std::sync::OnceLock;
+use std::fs::File;
+use std::os::fd::AsFd;
 use std::sync::mpsc::{self, RecvTimeoutError};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
@@ -17,6 +18,8 @@ const QUIET_PERIOD: Duration = Duration::from_secs(3);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 static TERMINAL: OnceLock<Instant> = OnceLock::new();
+/// Where messages go instead of standard error.
+static CALLER: Mutex<Option<Arc<File>>> = Mutex::new(None);
 type ReasonObserver = Box<dyn Fn(&str) + Send + Sync>;
 
 static OBSERVER: OnceLock<ReasonObserver> = OnceLock::new();
@@ -33,13 +36,20 @@ pub fn observe(observer: impl Fn(&str) + Send + Sync + 'static) {
     OBSERVER.set(Box::new(observer)).ok();
 }
 
+/// Sends messages to `caller` instead of standard error. `None` closes that file.
+#[doc(hidden)]
+pub fn redirect(caller: Option<File>) {
+    *CALLER.lock() = caller.map(Arc::new);
+}
+
 fn print(message: &str) {
-    let stderr = rustix::stdio::stderr();
+    let caller = CALLER.lock().clone();
+    let output = caller.as_ref().map_or(rustix::stdio::stderr(), AsFd::as_fd);
     let limit = Timespec { tv_sec: 1, tv_nsec: 0 };
     // Skip the message if the reader is stalled; the log has it too.
-    if TERMINAL.get().is_some() && poll(&mut [PollFd::new(&stderr, PollFlags::OUT)], Some(&limit)) != Ok(0) {
+    if TERMINAL.get().is_some() && poll(&mut [PollFd::new(&output, PollFlags::OUT)], Some(&limit)) != Ok(0) {
         // mount(8) may have been interrupted.
-        std::io::stderr().write_all(format!("mount.lunfs: {message}\n").as_bytes()).ok();
+        rustix::io::write(output, format!("mount.lunfs: {message}\n").as_bytes()).ok();
     }
 }
 
