@@ -4,4 +4,6 @@ pub mod log;
 #[doc(hidden)]
 pub mod proc;
 #[doc(hidden)]
+pub mod shell;
+#[doc(hidden)]
 pub mod units;
