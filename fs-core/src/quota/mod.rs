@@ -117,6 +117,37 @@ pub async fn next(volume: &Volume, from: QuotaId) -> Result<Option<Quota>, FsErr
     }
 }
 
+/// The quotas that have a limit and are accounted on this mount, among the first `records_max` records of the quota
+/// file. Their usage lacks the changes that nodes have not written there yet.
+pub(crate) async fn recorded_limits(volume: &Volume, records_max: usize) -> Result<Vec<Quota>, FsError> {
+    /// The glock is released after this many records, so that a peer's update need not wait for the whole scan.
+    const BATCH: usize = 256;
+    let first = match (volume.quotas.mode().accounts(), directory::is_used(volume).await?) {
+        (true, _) => QuotaId::user(0),
+        (false, true) => QuotaId::group(crate::types::quota::DIRECTORY_IDS.start),
+        (false, false) => return Ok(Vec::new()),
+    };
+    let mut index = file::index_of(first);
+    let mut found = Vec::new();
+    for _ in 0..records_max.div_ceil(BATCH) {
+        let _lock = volume.quotas.lock_shared(&volume.glocks, true).await?;
+        let ino = volume.quotas.file()?;
+        let blocks = volume.blocks(ino);
+        let dinode = volume.dinode(ino).await?;
+        let mut scan = file::Scan::new(&blocks, &dinode, index, volume.disk.block_count());
+        for _ in 0..BATCH {
+            let Some((id, QuotaRecord { limit_blocks, warn_blocks, value_blocks })) = scan.next().await? else {
+                return Ok(found);
+            };
+            index = file::index_of(id) + 1;
+            if limit_blocks > 0 && (id.is_directory() || volume.quotas.mode().accounts()) {
+                found.push(Quota { id, limit_blocks, warn_blocks, used_blocks: value_blocks.try_into().unwrap_or(0) });
+            }
+        }
+    }
+    Ok(found)
+}
+
 /// Changes the limits or the usage of `id`.
 ///
 /// # Errors
