@@ -1,5 +1,5 @@
-//! The roster: each node name that has mounted the volume, and how its last mount ended. Membership does not depend on
-//! it.
+//! The roster: each node name that has mounted the volume, and how its last mount ended; and the latest scrub.
+//! Membership does not depend on it.
 //!
 //! It has no lock, because status must work while the cluster is blocked. Rosters merge in any order with the same
 //! result, so a member that finds its entries missing after a racing or torn write stores them again.
@@ -22,13 +22,14 @@ use crate::id::{Generation, NodeId, SlotNo};
 
 /// The most names in a roster. Beyond it, the oldest unmounted nodes are dropped, and then the oldest failed ones.
 const ENTRY_COUNT_MAX: usize = MEMBER_COUNT_MAX;
+const ENTRIES_BYTES: usize = ENTRY_COUNT_MAX * size_of::<RawRosterEntry>();
 const COPY_BYTES: u64 = 2 * SECTOR_BYTES;
 /// In sectors from the second header, which is followed by the fencing policy and the fault table.
 const FIRST_SECTOR: u64 = 4 + super::faults::RECORD_COUNT as u64;
 
 const _: () =
     assert!(copy_offset(&Layout::SMALL, 2) <= Layout::SMALL.len && copy_offset(&Layout::LARGE, 2) <= Layout::LARGE.len);
-const _: () = assert!((SEAL_BYTES + ENTRY_COUNT_MAX * size_of::<RawRosterEntry>()) as u64 <= COPY_BYTES);
+const _: () = assert!((SEAL_BYTES + ENTRIES_BYTES + size_of::<RawScrub>()) as u64 <= COPY_BYTES);
 
 const fn copy_offset(layout: &Layout, copy: u64) -> u64 {
     layout.header_b + SECTOR_BYTES * FIRST_SECTOR + COPY_BYTES * copy
@@ -69,6 +70,30 @@ struct RawRosterEntry {
 
 const _: () = assert!(size_of::<RawRosterEntry>() == 120);
 
+/// It follows the entries. Releases before 0.4.0 ignore it, and write zeroes there.
+#[derive(Debug, Clone, Copy, FromBytes, IntoBytes, Immutable, KnownLayout)]
+#[repr(C)]
+struct RawScrub {
+    number: U64,
+    time_s: U64,
+    bad_blocks: U64,
+    node: [u8; NAME_BYTES_MAX],
+}
+
+/// A scrub that has checked the whole volume. The greater of two is the newer one.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+#[non_exhaustive]
+pub struct CompletedScrub {
+    /// Counts from 1. It orders the scrubs, because the clocks of the nodes may differ.
+    number: u64,
+    /// When it ended, in seconds since 1970.
+    pub time_s: u64,
+    /// The corrupt and unreadable blocks that it has found.
+    pub bad_blocks: u64,
+    /// The node that ran it.
+    pub node: String,
+}
+
 /// A member or a victim of an epoch.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
@@ -99,29 +124,53 @@ pub struct AbsentNode {
 
 /// The known nodes of a volume, by name.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Roster(BTreeMap<String, RosterEntry>);
+pub struct Roster {
+    entries: BTreeMap<String, RosterEntry>,
+    scrub: Option<CompletedScrub>,
+}
+
+fn padded(name: &str) -> [u8; NAME_BYTES_MAX] {
+    let mut bytes = [0; NAME_BYTES_MAX];
+    for (to, from) in bytes.iter_mut().zip(name.bytes()) {
+        *to = from;
+    }
+    bytes
+}
 
 impl Roster {
     /// Takes the newer entry of each name.
     pub fn merge(&mut self, other: &Self) {
-        for (name, entry) in &other.0 {
+        for (name, entry) in &other.entries {
             self.update(name, *entry);
         }
+        self.scrub = self.scrub.take().max(other.scrub.clone());
         self.trim();
+    }
+
+    /// The latest scrub of any node.
+    #[must_use]
+    pub const fn last_scrub(&self) -> Option<&CompletedScrub> {
+        self.scrub.as_ref()
+    }
+
+    /// Records that `node` has completed a scrub.
+    pub fn record_scrub(&mut self, node: &str, time_s: u64, bad_blocks: u64) {
+        let number = self.scrub.as_ref().map_or(1, |last| last.number.saturating_add(1));
+        self.scrub = Some(CompletedScrub { number, time_s, bad_blocks, node: node.to_owned() });
     }
 
     fn update(&mut self, name: &str, entry: RosterEntry) {
         if !name.is_empty() && name.len() <= NAME_BYTES_MAX && !name.contains(char::is_control) {
-            self.0.entry(name.to_owned()).and_modify(|known| *known = entry.max(*known)).or_insert(entry);
+            self.entries.entry(name.to_owned()).and_modify(|known| *known = entry.max(*known)).or_insert(entry);
         }
     }
 
     fn trim(&mut self) {
         let priority =
             |entry: &RosterEntry| (entry.state == MountState::Mounted, entry.state == MountState::Failed, entry.epoch);
-        while self.0.len() > ENTRY_COUNT_MAX {
-            let least = self.0.iter().min_by_key(|(_, entry)| priority(entry)).map(|(name, _)| name.clone());
-            self.0.remove(&least.unwrap_or_default());
+        while self.entries.len() > ENTRY_COUNT_MAX {
+            let least = self.entries.iter().min_by_key(|(_, entry)| priority(entry)).map(|(name, _)| name.clone());
+            self.entries.remove(&least.unwrap_or_default());
         }
     }
 
@@ -130,7 +179,7 @@ impl Roster {
         let id = |node: NodeId| (node.slot, node.generation);
         let is_member = |(slot, generation)| epoch.member(slot).is_some_and(|node| node.generation == generation);
         for PresentNode { node, name, version, is_sole } in present {
-            let is_new = match self.0.get(name) {
+            let is_new = match self.entries.get(name) {
                 // Of several members with one name, the roster follows one.
                 Some(known) => epoch.has(*node) && !is_member(known.id),
                 // A victim in single-node mode is usually a killed offline command, so it gets no entry.
@@ -143,7 +192,7 @@ impl Roster {
                 );
             }
         }
-        for entry in self.0.values_mut() {
+        for entry in self.entries.values_mut() {
             if entry.state == MountState::Mounted && entry.epoch <= epoch.number && !is_member(entry.id) {
                 let state = if has_failed(entry, epoch) { MountState::Failed } else { MountState::Unmounted };
                 *entry = RosterEntry { epoch: epoch.number, state, time_s, ..*entry };
@@ -154,15 +203,17 @@ impl Roster {
 
     /// Records that the member `node` has unmounted and is about to leave.
     pub fn record_unmount(&mut self, node: NodeId, epoch: u64, time_s: u64) {
-        for entry in self.0.values_mut().filter(|entry| entry.id == (node.slot, node.generation)) {
+        for entry in self.entries.values_mut().filter(|entry| entry.id == (node.slot, node.generation)) {
             *entry = RosterEntry { epoch: epoch.max(entry.epoch), state: MountState::Unmounted, time_s, ..*entry };
         }
     }
 
     /// Drops an absent node from the list until it mounts again. Returns false if it is not listed.
     pub fn forget(&mut self, name: &str, epoch: u64) -> bool {
-        let entry =
-            self.0.get_mut(name).filter(|entry| matches!(entry.state, MountState::Failed | MountState::Unmounted));
+        let entry = self
+            .entries
+            .get_mut(name)
+            .filter(|entry| matches!(entry.state, MountState::Failed | MountState::Unmounted));
         entry
             .map(|entry| *entry = RosterEntry { epoch: epoch.max(entry.epoch), state: MountState::Forgotten, ..*entry })
             .is_some()
@@ -171,7 +222,7 @@ impl Roster {
     /// The nodes whose last mount has ended, by name. A victim is among them before it is recovered.
     pub fn absent(&self) -> impl Iterator<Item = AbsentNode> {
         let listed =
-            self.0.iter().filter(|(_, entry)| matches!(entry.state, MountState::Failed | MountState::Unmounted));
+            self.entries.iter().filter(|(_, entry)| matches!(entry.state, MountState::Failed | MountState::Unmounted));
         listed.map(|(name, entry)| AbsentNode {
             name: name.clone(),
             has_failed: entry.state == MountState::Failed,
@@ -181,23 +232,23 @@ impl Roster {
     }
 
     fn encode(&self) -> Vec<u8> {
-        let raw = |(text, entry): (&String, &RosterEntry)| {
-            let mut name = [0; NAME_BYTES_MAX];
-            for (to, from) in name.iter_mut().zip(text.bytes()) {
-                *to = from;
-            }
-            RawRosterEntry {
-                epoch: entry.epoch.into(),
-                time_s: entry.time_s.into(),
-                generation: entry.id.1.0.into(),
-                slot: entry.id.0.0,
-                state: entry.state as u8,
-                pad: [0; 10],
-                version: entry.version.0,
-                name,
-            }
+        let raw = |(name, entry): (&String, &RosterEntry)| RawRosterEntry {
+            epoch: entry.epoch.into(),
+            time_s: entry.time_s.into(),
+            generation: entry.id.1.0.into(),
+            slot: entry.id.0.0,
+            state: entry.state as u8,
+            pad: [0; 10],
+            version: entry.version.0,
+            name: padded(name),
         };
-        self.0.iter().map(raw).collect::<Vec<_>>().as_bytes().to_vec()
+        let mut body = self.entries.iter().map(raw).collect::<Vec<_>>().as_bytes().to_vec();
+        if let Some(CompletedScrub { number, time_s, bad_blocks, node }) = &self.scrub {
+            let [number, time_s, bad_blocks] = [*number, *time_s, *bad_blocks].map(U64::new);
+            body.resize(ENTRIES_BYTES, 0);
+            body.extend(RawScrub { number, time_s, bad_blocks, node: padded(node) }.as_bytes());
+        }
+        body
     }
 
     /// Invalid entries count as unused.
@@ -216,6 +267,13 @@ impl Roster {
             let id = (SlotNo(raw.slot), Generation(raw.generation.get()));
             roster.update(name.trim_end_matches('\0'), RosterEntry { epoch, state, time_s, id, version });
         }
+        let scrub = body.get(ENTRIES_BYTES..).and_then(|rest| RawScrub::read_from_prefix(rest).ok());
+        roster.scrub = scrub.filter(|(raw, _)| raw.number.get() > 0).map(|(raw, _)| CompletedScrub {
+            number: raw.number.get(),
+            time_s: raw.time_s.get(),
+            bad_blocks: raw.bad_blocks.get(),
+            node: std::str::from_utf8(&raw.node).unwrap_or_default().trim_end_matches('\0').to_owned(),
+        });
         roster
     }
 }
@@ -267,7 +325,7 @@ impl Area {
         }
         let mut outdated: Vec<(u64, &Roster)> = (0..).zip(&copies).filter(|(_, copy)| **copy != merged).collect();
         // The only valid copy is overwritten last.
-        outdated.sort_by_key(|(_, copy)| !copy.0.is_empty());
+        outdated.sort_by_key(|(_, copy)| !copy.entries.is_empty());
         for (copy, _) in &outdated {
             let mut record = [vec![0; SEAL_BYTES], merged.encode()].concat();
             record.resize(range(0, COPY_BYTES).end, 0);
@@ -342,14 +400,26 @@ mod tests {
     }
 
     #[test]
+    fn the_later_scrub_wins_although_its_node_has_an_earlier_clock() {
+        let mut first = Roster::default();
+        first.record_scrub("ahead", 900, 1);
+        let mut second = Roster::decode(&first.encode());
+        second.record_scrub("behind", 100, 0);
+        first.merge(&Roster::decode(&second.encode()));
+        first.merge(&Roster::default());
+        assert_eq!(first.last_scrub().map(|it| (it.node.as_str(), it.time_s, it.bad_blocks)), Some(("behind", 100, 0)));
+    }
+
+    #[test]
     fn mangled_rosters_decode_and_merge_in_any_order() {
         let members: Vec<_> = (0..20).map(|slot| present(&format!("n{slot}"), slot, 1)).collect();
         let (mut roster, mut rng) = (Roster::default(), Rng::new(1));
         roster.observe(&epoch(1, &members), &members, 0);
+        roster.record_scrub("n1", 1, 0);
         for _ in 0..300 {
             let [a, b] = [(); 2].map(|()| {
                 let mut bytes = roster.encode();
-                for _ in 0..30 {
+                for _ in 0..100 {
                     let at = rng.index(bytes.len());
                     bytes[at] = rng.bytes(1)[0];
                 }
