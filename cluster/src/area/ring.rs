@@ -3,9 +3,11 @@
 //! Each entry is a sector that its node fills line by line, and a node writes the entries of its ring in rotation.
 //! Membership does not depend on the log.
 
+use block::device::DeviceError;
 use zerocopy::byteorder::big_endian::{U16, U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
+use super::Area;
 use super::layout::{Layout, RING_BYTES, SECTOR_BYTES};
 use super::seal::{Flaw, Kind, SEAL_BYTES, Seal, unsealed_record};
 use crate::epoch::FencingConfirmation;
@@ -126,6 +128,20 @@ impl Event {
         earlier.or_else(|| self.text.strip_prefix("node ")?.rsplit_once(" joined as "))
     }
 
+    /// The text of the event that an operator has run `command`, which starts with `lunfs`.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn command(user: &str, node: &str, command: &str) -> String {
+        format!("user {user} on {node} ran: {command}")
+    }
+
+    /// The arguments after `lunfs`, if `text` is that of [`Event::command`].
+    #[doc(hidden)]
+    #[must_use]
+    pub fn command_arguments(text: &str) -> Option<&str> {
+        Some(text.strip_prefix("user ")?.split_once(" ran: lunfs ")?.1)
+    }
+
     /// The service that a line of an entry is about.
     pub(crate) fn service_in(line: &str) -> Option<&str> {
         line.splitn(3, ' ').nth(2)?.strip_prefix("service ")?.split(' ').next()
@@ -170,4 +186,37 @@ pub fn events(seal: &Seal, layout: &Layout, rings: &[u8]) -> Vec<Event> {
         .collect();
     events.sort_by_key(|event| (event.epoch, event.at_ms));
     events
+}
+
+impl Area {
+    /// Logs an event of a command that is not a member. It uses the last ring that no member or victim has, so it
+    /// overwrites none of their events, and logs nothing if there is no such ring.
+    ///
+    /// # Errors
+    /// A read or the write failed.
+    #[doc(hidden)]
+    pub async fn log_without_joining(&self, at_ms: u64, text: &str) -> Result<(), DeviceError> {
+        const NO_NODE: Nonce = Nonce(0);
+        let header = self.header();
+        let (seal, layout) = (&header.seal, &header.layout);
+        let survey = self.survey().await?;
+        let nodes = survey
+            .epoch()
+            .into_iter()
+            .flat_map(|epoch| epoch.members.iter().copied().chain(epoch.victims.iter().map(|victim| victim.node)));
+        let used: Vec<u64> = nodes.map(|node| layout.ring(node.slot)).collect();
+        let rings = layout.all_slots().take(layout.ring_count.into());
+        let Some(slot) = rings.filter(|slot| !used.contains(&layout.ring(*slot))).last() else { return Ok(()) };
+        let ring = self.read_range(layout.ring(slot), RING_BYTES).await?;
+        let line = Event::line(at_ms, survey.epoch().map_or(0, |epoch| epoch.number), text);
+        let (sequence, text) = match entries(seal, layout.ring(slot), &ring).max_by_key(|entry| entry.sequence) {
+            Some(last) if last.nonce == NO_NODE && last.text.len() + line.len() <= TEXT_BYTES_MAX => {
+                (last.sequence, last.text + &line)
+            }
+            last => (last.map_or(0, |last| last.sequence.wrapping_add(1)), line),
+        };
+        let entry = Entry { nonce: NO_NODE, slot, generation: Generation(0), sequence, text };
+        let offset = layout.ring_entry(slot, sequence);
+        self.write(offset, &entry.encode(seal, offset)).await
+    }
 }

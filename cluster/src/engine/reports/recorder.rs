@@ -19,6 +19,8 @@ const PENDING_MAX: usize = 100;
 /// A full entry drops lines of a service that has more than this many, so a flapping service does not displace other
 /// events from the ring.
 const SERVICE_LINES_MAX: usize = 12;
+/// The same for `lunfs quota`, which a script may run for thousands of limits.
+const QUOTA_LINES_MAX: usize = 24;
 /// This many first lines of such a service stay, because they show how the trouble began.
 const SERVICE_LINES_FIRST: usize = 4;
 /// A longer event from the driver is truncated.
@@ -112,14 +114,19 @@ impl EventRecorder {
     }
 }
 
-/// The index of the line to drop if a service has too many: its oldest one after the first few.
+/// The index of the line to drop if a service or `lunfs quota` has too many: its oldest one after the first few.
 fn surplus_line<'a>(lines: impl Iterator<Item = &'a str>) -> Option<usize> {
     let mut by_service = BTreeMap::<&str, Vec<usize>>::new();
-    for (index, service) in lines.enumerate().filter_map(|(index, line)| Some((index, Event::service_in(line)?))) {
-        by_service.entry(service).or_default().push(index);
+    let mut quotas = Vec::new();
+    for (index, line) in lines.enumerate() {
+        if let Some(service) = Event::service_in(line) {
+            by_service.entry(service).or_default().push(index);
+        } else if line.contains(" ran: lunfs quota ") {
+            quotas.push(index);
+        }
     }
-    let most = by_service.into_values().max_by_key(Vec::len).filter(|lines| lines.len() > SERVICE_LINES_MAX)?;
-    most.get(SERVICE_LINES_FIRST).copied()
+    let most = by_service.into_values().max_by_key(Vec::len).filter(|lines| lines.len() > SERVICE_LINES_MAX);
+    most.or((quotas.len() > QUOTA_LINES_MAX).then_some(quotas))?.get(SERVICE_LINES_FIRST).copied()
 }
 
 impl Engine {
@@ -381,6 +388,17 @@ mod tests {
     fn log(recorder: &mut EventRecorder, number: u64, text: &str) -> Option<u64> {
         recorder.push(Event::line(number, 1, text));
         recorder.fill()
+    }
+
+    #[test]
+    fn a_script_that_sets_quotas_displaces_only_its_own_events() {
+        let mut recorder = EventRecorder { sequence: Some(0), ..EventRecorder::default() };
+        log(&mut recorder, 0, "node b was evicted");
+        for number in 1..=5000 {
+            let command = Event::command("root", "a", &format!("lunfs quota . set --user {number} --limit 1G"));
+            assert_eq!(log(&mut recorder, number, &command), Some(0));
+        }
+        assert!(["node b was evicted", "--user 1 ", "--user 5000 "].iter().all(|kept| recorder.text.contains(kept)));
     }
 
     #[test]
