@@ -139,6 +139,10 @@ pub struct Catalog {
     /// this field.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub(crate) on_link: BTreeSet<IpAddr>,
+    /// By service name, the revision of the last `lunfs service restart`. Releases before 0.4.0 ignore and drop this
+    /// field.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) restarted_at: BTreeMap<String, u64>,
 }
 
 impl Default for Catalog {
@@ -152,6 +156,7 @@ impl Default for Catalog {
             standby: BTreeSet::new(),
             handover: BTreeSet::new(),
             on_link: BTreeSet::new(),
+            restarted_at: BTreeMap::new(),
         }
     }
 }
@@ -246,6 +251,7 @@ impl Catalog {
     pub(crate) fn validated(mut self) -> Result<Self, Rejection> {
         let names: BTreeSet<&String> = self.services.iter().map(|service| &service.definition.name).collect();
         self.options.retain(|name, options| names.contains(name) && *options != Options::DEFAULT);
+        self.restarted_at.retain(|name, _| names.contains(name));
         self.version = if self.is_basic() { BASIC_VERSION } else { VERSION };
         self.check_limits()?;
         for (index, service) in self.services.iter().enumerate() {

@@ -40,6 +40,8 @@ pub enum Edit {
         /// Its new state.
         is_standby: bool,
     },
+    /// Stops a service and starts it again on the same node, and clears its failures.
+    Restart(String),
 }
 
 /// The effect of an edit on one service.
@@ -55,7 +57,7 @@ pub enum Effect {
     Enabled,
     /// It stops.
     Disabled,
-    /// Its settings change, and it restarts.
+    /// It restarts, because its settings change or the operator has asked for that.
     Restarted,
     /// Its settings stay, but it restarts because a service that it starts after does.
     RestartedWithPrerequisite,
@@ -123,6 +125,12 @@ impl Catalog {
                     service.moved_at = revision;
                     service.reset_at = revision;
                 }
+            }
+            Edit::Restart(name) => {
+                let service = self.find(name)?;
+                require!(service.enabled, "service {name} is disabled; start it with 'lunfs service enable'");
+                service.reset_at = revision;
+                self.restarted_at.insert(name.clone(), revision);
             }
             Edit::Unmove(name) => {
                 self.find(name)?;
@@ -251,6 +259,7 @@ impl Catalog {
                 None => Effect::Added,
                 Some((false, _)) if new.enabled => Effect::Enabled,
                 Some((true, _)) if !new.enabled => Effect::Disabled,
+                Some(_) if self.restarted_at.get(name) > previous.restarted_at.get(name) => Effect::Restarted,
                 Some((true, old)) if old == spec && follows => Effect::RestartedWithPrerequisite,
                 Some((true, old)) if old.needs_restart_for(&spec) || follows => Effect::Restarted,
                 Some((_, old)) if old != spec => Effect::Changed,

@@ -73,6 +73,12 @@ pub trait Node: Send + Sync {
         Vec::new()
     }
 
+    /// The names of the members of a release before 0.4.0, which would not restart a service.
+    #[doc(hidden)]
+    fn members_before_0_4(&self) -> Vec<String> {
+        Vec::new()
+    }
+
     /// Records an event. It must not block.
     #[doc(hidden)]
     fn record(&self, _event: &Event) {}

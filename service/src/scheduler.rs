@@ -60,6 +60,8 @@ pub(crate) struct ScheduledService {
     ready_at: Option<Tick>,
     /// The revision of the catalog at the start. An operator's later command does not wait for [`SETTLING`].
     started_in: u64,
+    /// The revision at which the operator last asked for a restart.
+    restarted_at: u64,
     /// The peer that had the service last, unless it has run here since.
     previous: Option<(NodeId, String)>,
     /// The cause of the next start, and of the stop in progress.
@@ -87,6 +89,7 @@ impl Scheduler {
                 .entry(service.key())
                 .or_insert_with(|| ScheduledService::new(catalog.spec(service), service));
             scheduled.spec = catalog.spec(service);
+            scheduled.restarted_at = catalog.restarted_at.get(&service.definition.name).copied().unwrap_or(0);
             if std::mem::replace(&mut scheduled.reset_at, service.reset_at) != service.reset_at {
                 scheduled.placement.forget_failures();
             }
@@ -228,7 +231,8 @@ impl Scheduler {
             scheduled.watch_owner(group, best, input);
             let pause = match unready {
                 Some(prerequisite) => Some(format!("service {} is not ready", prerequisite.definition.name)),
-                None => scheduled.is_outdated().then(|| "its settings have changed".to_owned()),
+                None if scheduled.is_outdated() => Some("its settings have changed".to_owned()),
+                None => scheduled.awaits_restart().then(|| "the operator has restarted it".to_owned()),
             };
             let may_keep =
                 best.is_some() && !is_successor_ready && (group.admits(own) || scheduled.placement.has_supervisor());
@@ -254,6 +258,7 @@ impl ScheduledService {
             outranked: None,
             ready_at: None,
             started_in: 0,
+            restarted_at: 0,
             previous: None,
             start_cause: String::new(),
             stop_cause: String::new(),
@@ -263,6 +268,11 @@ impl ScheduledService {
     /// The supervisor was started with settings that it cannot change.
     pub(crate) fn is_outdated(&self) -> bool {
         self.running.as_ref().is_some_and(|running| running.needs_restart_for(&self.spec))
+    }
+
+    /// The supervisor was started before the operator asked for a restart.
+    const fn awaits_restart(&self) -> bool {
+        self.running.is_some() && self.started_in < self.restarted_at
     }
 
     pub(crate) fn event(&self, kind: Kind, node: &str, cause: String) -> Event {

@@ -62,6 +62,7 @@ enum Event {
     Move(usize),
     Unmove,
     Edit(usize),
+    Restart(usize),
     Disable(usize),
     Enable(usize),
 }
@@ -127,6 +128,7 @@ impl Cluster {
                 new.options.env.insert("REVISION".to_owned(), self.catalog.revision.to_string());
                 self.edit(&Edit::Set { old: old.into(), new: new.into() });
             }
+            Event::Restart(service) => self.edit(&Edit::Restart(name(service))),
             Event::Disable(service) => self.change(Change::Disable(name(service))),
             Event::Enable(service) => self.change(Change::Enable(name(service))),
         }
@@ -349,6 +351,7 @@ fn each_start_and_stop_is_an_event_with_its_cause() {
         (Event::Standby(2, true), "stopped on c: node c is in standby|moved from c to a: node c is in standby"),
         (Event::Fail(0, DB), "failed on a: the program exited|started on a: it is restarted after a failure"),
         (Event::Edit(DB), "stopped on a: its settings have changed|started on a: it was stopped for a restart"),
+        (Event::Restart(DB), "stopped on a: the operator has restarted it|started on a: it was stopped for a restart"),
         (Event::Disable(DB), "stopped on a: the operator has disabled it"),
     ] {
         cluster.now = cluster.now.after(SETTLING);
@@ -369,6 +372,7 @@ fn event() -> impl Strategy<Value = Event> {
         1 => (0..COUNT, any::<bool>()).prop_map(|(node, is_up)| Event::Link(node, is_up)),
         1 => (0..COUNT, any::<bool>()).prop_map(|(node, is_standby)| Event::Standby(node, is_standby)),
         1 => prop_oneof![(0..COUNT).prop_map(Event::Move), Just(Event::Unmove), (DB..=WEB).prop_map(Event::Edit)],
+        1 => (DB..=WEB).prop_map(Event::Restart),
         1 => prop_oneof![(DB..=WEB).prop_map(Event::Disable), (DB..=WEB).prop_map(Event::Enable)],
     ]
 }

@@ -84,6 +84,15 @@ struct ServiceNode {
     fs: Arc<Fs>,
 }
 
+impl ServiceNode {
+    /// The names of the nodes whose version starts with one of `releases`.
+    fn members_of(&self, releases: &[&str]) -> Vec<String> {
+        let present = self.member.inspect(|node| node.membership().present()).into_iter();
+        let matches = |version: String| releases.iter().any(|release| version.starts_with(release));
+        present.filter(|it| it.version.is_some_and(|it| matches(it.to_string()))).map(|it| it.name).collect()
+    }
+}
+
 /// An unmount must not wait for a lock that a failed node holds.
 impl Interrupt for ServiceNode {
     fn came(&self) -> Pin<Box<dyn Future<Output = ()> + Send + '_>> {
@@ -125,8 +134,11 @@ impl Node for ServiceNode {
     }
 
     fn members_of_0_2(&self) -> Vec<String> {
-        let present = self.member.inspect(|node| node.membership().present()).into_iter();
-        present.filter(|it| it.version.is_some_and(|it| it.to_string().starts_with("0.2."))).map(|it| it.name).collect()
+        self.members_of(&["0.2."])
+    }
+
+    fn members_before_0_4(&self) -> Vec<String> {
+        self.members_of(&["0.1.", "0.2.", "0.3."])
     }
 
     fn older_members(&self) -> Vec<String> {
