@@ -3,9 +3,11 @@
 mod report;
 mod review;
 
+use std::pin::pin;
 use std::sync::Arc;
+use std::time::Duration;
 
-use futures_util::future::join_all;
+use futures_util::future::{Either, join_all, maybe_done, select};
 use serde::{Deserialize, Serialize};
 use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout};
@@ -23,6 +25,9 @@ use crate::manager::Manager;
 use crate::node::{Node, View};
 pub use crate::store::LoadError;
 use crate::store::{LOCK_TIMEOUT, REPLY_TIMEOUT, Store};
+
+/// How long a report waits for the volume and for peers while it is known that they may not reply.
+const STALLED_REPLY_TIMEOUT: Duration = Duration::from_millis(400);
 
 /// The outcome of an edit.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -79,9 +84,22 @@ impl Admin {
             // The task finishes the read even after a timeout.
             tokio::spawn(async move { (store.load().await, reading).0 }).await
         };
-        let catalog = match timeout(REPLY_TIMEOUT, read).await {
+        let known = self.manager.as_ref().and_then(Manager::catalog);
+        let view = self.view();
+        // A health check must not wait for a peer that has failed.
+        let is_stalled = view.as_ref().is_ok_and(|view| view.is_stalled);
+        let limit = if is_stalled { STALLED_REPLY_TIMEOUT } else { REPLY_TIMEOUT };
+        let read = pin!(timeout(if known.is_some() { limit } else { REPLY_TIMEOUT }, read));
+        // It runs beside the read, and is awaited only if there are services.
+        let survey = async { Some(self.collect_statuses_within(view.as_ref().ok()?, limit).await) };
+        let mut survey = pin!(maybe_done(survey));
+        let read = match select(read, survey.as_mut()).await {
+            Either::Left((read, _)) => read,
+            Either::Right(((), read)) => read.await,
+        };
+        let catalog = match read {
             Ok(Ok(loaded)) => Some(loaded?),
-            _ => self.manager.as_ref().and_then(Manager::catalog),
+            _ => known,
         };
         let blocked = "cannot read the service definitions because the volume is blocked; see 'lunfs status'";
         let catalog = catalog.ok_or_else(|| LoadError::Unreadable(blocked.to_owned()))?;
@@ -94,9 +112,10 @@ impl Admin {
             is_foreign: self.store.is_foreign(&catalog),
         };
         if !catalog.services.is_empty() {
-            let view = self.view().map_err(LoadError::Unreadable)?;
-            let survey = self.collect_statuses(&view).await;
-            overview.services = catalog.services.iter().map(|it| self.item(&catalog, it, &view, &survey)).collect();
+            let view = view.as_ref().map_err(|error| LoadError::Unreadable(error.clone()))?;
+            survey.as_mut().await;
+            let survey = survey.take_output().flatten().unwrap_or_default();
+            overview.services = catalog.services.iter().map(|it| self.item(&catalog, it, view, &survey)).collect();
         }
         Ok(overview)
     }
@@ -131,13 +150,14 @@ impl Admin {
         let is_changed = |new: &&Service| {
             let old = previous.service(&new.definition.name);
             old.is_none_or(|old| {
-                old.definition != new.definition || previous.options(old).user != next.options(new).user
+                old.definition != new.definition || previous.spec(old).needs_restart_for(&next.spec(new))
             })
         };
         let changed = next.services.iter().filter(is_changed).map(|service| &service.definition);
         let mut reviews = join_all(changed.map(review).collect::<Vec<_>>()).await;
-        if let Edit::Standby { node, .. } = edit {
-            reviews.push((None, self.review_standby(node, previous, next, view).await));
+        match edit {
+            Edit::Standby { node, .. } => reviews.push((None, self.review_standby(node, previous, next, view).await)),
+            _ => reviews.extend(self.review_placement(previous, next, view).await),
         }
         if let Some(error) = discarded {
             let objections = vec![format!("this discards the definitions on the volume, which are invalid: {error}")];
@@ -188,6 +208,16 @@ impl Admin {
     async fn draft(&self, edit: &Edit) -> Result<Draft, Rejection> {
         let store = self.store.clone();
         let view = self.view()?;
+        if view.peers.iter().any(|peer| peer.name.is_empty()) {
+            return Err("a node is joining, and its name is not known yet; nothing was changed. Try again"
+                .to_owned()
+                .into());
+        }
+        if let (Edit::Restart(_), Some(older)) = (edit, self.store.node.members_before_0_4().first()) {
+            let older = quoted(older);
+            let remedy = format!("upgrade {older}, or disable and enable the service");
+            return Err(format!("a restart needs lunfs 0.4.0 on all mounted nodes; {remedy}").into());
+        }
         let blocked = |_| "cannot read the service definitions; nothing was changed. See 'lunfs status'".to_owned();
         // The task finishes the read even after a timeout.
         let loaded = timeout(LOCK_TIMEOUT, tokio::spawn(async move { store.load().await })).await.map_err(blocked)?;
@@ -254,6 +284,7 @@ fn events(edit: &Edit, effects: &[(String, Effect)], node: &str) -> Vec<Event> {
             vec![changed(name, format!("the operator has moved it to {node}"))]
         }
         Edit::Change(Change::Enable(name)) => vec![changed(name, "the operator has enabled it".to_owned())],
+        Edit::Restart(name) => vec![changed(name, "the operator has restarted it".to_owned())],
         Edit::Unmove(name) => vec![changed(name, "the operator has returned it to its priorities".to_owned())],
         _ => {
             let verb = |effect| match effect {

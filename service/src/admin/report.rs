@@ -1,5 +1,7 @@
 //! Collects the state of the services from the members of the cluster.
 
+use std::time::Duration;
+
 use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
@@ -116,8 +118,12 @@ impl MemberStatuses<'_> {
 
 impl Admin {
     pub(super) async fn collect_statuses<'a>(&self, view: &'a View) -> MemberStatuses<'a> {
+        self.collect_statuses_within(view, REPLY_TIMEOUT).await
+    }
+
+    pub(super) async fn collect_statuses_within<'a>(&self, view: &'a View, limit: Duration) -> MemberStatuses<'a> {
         let locks = &self.store.locks;
-        let ask = async |peer: &'a Member| (peer, timeout(REPLY_TIMEOUT, locks.glimpse(peer.id, Beacon::Status)).await);
+        let ask = async |peer: &'a Member| (peer, timeout(limit, locks.glimpse(peer.id, Beacon::Status)).await);
         let own = locks.published().map(|status| (&view.own, status));
         let mut collect_statuses = MemberStatuses::default();
         for (peer, reply) in join_all(view.peers.iter().map(ask)).await {

@@ -131,7 +131,16 @@ impl Admin {
         let mut review = Review { is_candidate, ..Review::default() };
         let listed = previous.service(&definition.name).map(|old| old.definition.nodes.as_slice()).unwrap_or_default();
         let nodes = definition.nodes.iter().filter(|node| !listed.contains(node));
-        review.warnings.extend(nodes.filter_map(|node| unknown_node(node, view)));
+        for (node, unknown) in nodes.filter_map(|node| Some((node, unknown_node(node, view)?))) {
+            // Any other name may be that of a node which mounts later.
+            if !node.chars().all(|letter| letter.is_alphanumeric() || "._-".contains(letter)) {
+                review.objections.push(format!("'{node}' is not a node name; separate the nodes with commas"));
+            } else if let Some(member) = members(view).find(|member| member.name.eq_ignore_ascii_case(node)) {
+                review.objections.push(format!("node names are case-sensitive: write {}, not {node}", member.name));
+            } else {
+                review.warnings.push(unknown);
+            }
+        }
         if !new_addresses(definition, previous).is_empty() {
             review.warnings.extend(vet::cloud_warning(&definition.name));
         }
@@ -148,6 +157,35 @@ impl Admin {
             }
         }
         review
+    }
+
+    /// Objects to each new setting that leaves a service, or one that starts after it, without a node.
+    pub(super) async fn review_placement(
+        &self,
+        previous: &Catalog,
+        next: &Catalog,
+        view: &View,
+    ) -> Vec<(Option<String>, Review)> {
+        // A handover only delays the start.
+        let settled = |catalog: &Catalog| catalog.clone().without_handover().unwrap_or_else(|_| catalog.clone());
+        let (previous, next) = (settled(previous), settled(next));
+        let has_new_settings = |new: &&Service| {
+            previous.service(&new.definition.name).is_some_and(|old| previous.spec(old) != next.spec(new))
+        };
+        let edited = next.groups().into_iter().filter(|group| group.iter().any(has_new_settings)).flatten();
+        let edited: Vec<&Service> = edited.filter(|new| new.enabled).collect();
+        if edited.is_empty() {
+            return Vec::new();
+        }
+        let survey = self.collect_statuses(view).await;
+        let review = |new: &Service| {
+            let name = &new.definition.name;
+            survey.target(&previous, previous.service(name)?)?;
+            let objection = format!("service {name} would stop: no available node could run it after this change");
+            let review = Review { objections: vec![objection], ..Review::default() };
+            survey.target(&next, new).is_none().then_some((None, review))
+        };
+        edited.into_iter().filter_map(review).collect()
     }
 
     /// Reviews a change of the standby state of `node`.
