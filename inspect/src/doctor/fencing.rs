@@ -6,7 +6,7 @@ use cluster::area::Area;
 use cluster::area::descriptor::Fences;
 use cluster::id::Span;
 use mounts::client::Daemon;
-use node::linux::fence::methods::{SILENCE_WARNING, agent_warning, watchdog_warning};
+use node::linux::fence::methods::{COULD_NOT_FENCE, SILENCE_WARNING, agent_warning, watchdog_warning};
 
 use super::{Finding, label, text};
 use crate::presence::Node;
@@ -64,5 +64,13 @@ pub(super) async fn check(
             Finding::problem(CHECK, detail, remedy)
         }
     };
-    Ok(live.iter().map(assess).collect())
+    // A disk without reservations is normal; one whose reservation has failed to fence a node is not.
+    let failures = local.iter().filter_map(|it| Some((it.method.as_str(), it.problem.as_ref()?)));
+    let broken = failures
+        .filter(|(method, problem)| ["fence agent", "watchdog"].contains(method) || problem.contains(COULD_NOT_FENCE));
+    let broken = broken.map(|(_, problem)| {
+        let detail = format!("A method does not work on this node: {}", escape(problem.as_bytes()));
+        Finding::problem(CHECK, detail, format!("Fix the cause, and run: lunfs fence set {} METHOD...", text(path)))
+    });
+    Ok(broken.chain(live.iter().map(assess)).collect())
 }

@@ -183,10 +183,11 @@ impl Fencer for HostFencer {
 
     fn on_epoch(&self, epoch: &Epoch) {
         self.drill.note_epoch(epoch);
+        self.failed_attempts.note_epoch(epoch);
     }
 
     fn findings(&self) -> Vec<FenceMethodStatus> {
-        Self::findings(self)
+        self.reported_findings()
     }
 }
 

@@ -94,6 +94,7 @@ impl FencingMember {
             let _updating = self.fencer.update_lock.lock().await;
             self.fencer.area.set_policy(policy).await?;
         }
+        self.fencer.failed_attempts.clear();
         self.refresh_fencing(true).await
     }
 

@@ -10,6 +10,9 @@ pub const SILENCE_WARNING: &str = "Silence counts as fencing, which is unsafe: a
 /// Part of each warning about a method that can corrupt the volume.
 #[doc(hidden)]
 pub const IS_UNSAFE: &str = "is unsafe";
+/// The words that mark a method whose last attempt has failed, as opposed to one whose probe has.
+#[doc(hidden)]
+pub const COULD_NOT_FENCE: &str = "could not fence";
 
 /// Part of the warning about nodes that only the method `reboot` covers.
 #[doc(hidden)]

@@ -11,6 +11,7 @@
 //! * Blocking calls run on threads for blocking work, and never with the node locked.
 //! * The methods of the mount options and of the volume's policy add up. Changes of the policy apply while mounted.
 
+mod attempts;
 mod control;
 mod disk;
 mod drill;
@@ -45,6 +46,7 @@ use parking_lot::Mutex;
 
 use crate::linux::in_flight::Notes;
 pub use crate::runtime::platform::FenceMethodStatus;
+use attempts::FailedAttempts;
 use drill::Drill;
 use fencer::FencingMember;
 pub use options::{FencingOptions, Method, Timer};
@@ -93,6 +95,7 @@ pub(super) struct HostFencer {
     powered_off: Mutex<BTreeSet<NodeId>>,
     /// The fencing failures logged so far. Fencing is retried indefinitely, and each reason is logged once.
     failures: Mutex<BTreeSet<String>>,
+    failed_attempts: FailedAttempts,
 }
 
 impl HostFencer {
@@ -116,6 +119,7 @@ impl HostFencer {
             findings: Mutex::default(),
             powered_off: Mutex::default(),
             failures: Mutex::default(),
+            failed_attempts: FailedAttempts::default(),
             area,
             options,
             name,
@@ -155,6 +159,17 @@ impl HostFencer {
         findings.extend(self.setup.lock().findings());
         if self.trusts_silence() {
             findings.push(FenceMethodStatus { rung: "silence", answer: Ok(()) });
+        }
+        findings
+    }
+
+    /// As [`Self::findings`], but a method whose last attempt has failed counts as unavailable.
+    pub(super) fn reported_findings(&self) -> Vec<FenceMethodStatus> {
+        let mut findings = self.findings();
+        for (method, failure) in self.failed_attempts.all() {
+            if let Some(finding) = findings.iter_mut().find(|finding| finding.rung == method) {
+                finding.answer = Err(format!("{method}: {failure}"));
+            }
         }
         findings
     }
@@ -214,6 +229,7 @@ impl HostFencer {
     /// Runs one fencing method against `target`, and returns whether it confirmed the fencing.
     async fn run_method(self: Arc<Self>, member: &FencingMember, method: FenceMethodKind, target: Target) -> bool {
         let victim = format!("{} ({})", target.person.name, target.node);
+        let (node, name) = (target.node, target.person.name.clone());
         let started = Instant::now();
         let result = match method {
             FenceMethodKind::Reservation => self.reserver.fence(target).await,
@@ -227,10 +243,16 @@ impl HostFencer {
         };
         let took = started.elapsed().as_millis();
         match &result {
-            Ok(()) => tracing::info!(node = %victim, method = %method, elapsed_ms = took, "node fenced"),
+            Ok(()) => {
+                self.failed_attempts.note_success(method, &name);
+                tracing::info!(node = %victim, method = %method, elapsed_ms = took, "node fenced");
+            }
             Err(error) => {
                 let error = describe_error(error);
                 self.drill.note_failure(&error);
+                if member.is_unfenced(node) {
+                    self.failed_attempts.note_failure(method, node, &name, &error);
+                }
                 // An agent's output differs in each attempt; the text before it does not.
                 let kind = error.split_once("): ").map_or(error.as_str(), |(kind, _)| kind);
                 if self.failures.lock().insert(format!("{victim} {method} {kind}")) {

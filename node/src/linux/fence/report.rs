@@ -97,6 +97,14 @@ impl FencingMember {
         let configured = findings.iter().filter(|finding| [AGENT, WATCHDOG].contains(&finding.rung));
         let broken = configured.filter_map(|finding| finding.answer.as_ref().err());
         problems.extend(broken.map(|reason| format!("A fencing method does not work on this node: {reason}")));
+        let policy = methods::words(setup.stored.policy);
+        problems.extend(host_fencer.failed_attempts.all().into_iter().map(|(method, failure)| {
+            format!(
+                "The {method} {failure}. It counts as unavailable until it succeeds, or you fix it and run on this \
+                 node: lunfs fence set {volume} {}",
+                policy.join(" ")
+            )
+        }));
         problems.extend(setup.stored.corruption.map(|flaw| {
             format!(
                 "The fencing policy is corrupt ({flaw}), so the default applies. Run: lunfs fence set {volume} METHOD..."
@@ -122,9 +130,10 @@ impl FencingMember {
             );
         }
         FenceReport {
-            policy: methods::words(setup.stored.policy),
+            policy,
             host_file: host_file::path_of(self.fencer.area.header().seal.cluster),
-            methods: findings
+            methods: host_fencer
+                .reported_findings()
                 .into_iter()
                 .map(|it| Fencing { method: it.rung.to_owned(), problem: it.answer.err() })
                 .collect(),
