@@ -1,24 +1,35 @@
 //! Carries the filesystem's calls between members, and matches the replies to them.
 //!
 //! A message consists of the filesystem's bytes, a tag (u64, little-endian) and the type of the frame.
+//!
+//! An *inquiry* is a call for the operator's commands. The frontend answers it from memory, so the reply does not wait
+//! for the filesystem.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 use cluster::epoch::Epoch;
 use cluster::id::Tick;
 use fs_core::format::log::Writer;
 use fs_core::glock::calls::{CallChannel, Delivery, Holder, IncomingCall, MESSAGE_BYTES_MAX, Members, Session};
 use fs_core::glock::service::Name;
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, join_all};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
 
+use super::ClusterHandle;
 use super::locks::{ClusterLocks, WARN_INTERVAL, writer};
 use super::member::{Member, WeakMember};
 use crate::engine::frame::{CALL, REPLY};
 
 /// The most calls of peers that wait for the filesystem. Further ones get an empty reply.
 const QUEUED_MAX: usize = 128;
+
+/// The first byte of an inquiry. No call of the filesystem starts with it.
+const INQUIRY: u8 = 255;
+
+type InquiryHandler = Arc<dyn Fn(&[u8]) -> Vec<u8> + Send + Sync>;
 
 const _: () = assert!(MESSAGE_BYTES_MAX + size_of::<u64>() < transport::link::MESSAGE_BYTES_MAX);
 
@@ -27,6 +38,7 @@ const _: () = assert!(MESSAGE_BYTES_MAX + size_of::<u64>() < transport::link::ME
 pub(super) struct Calls {
     state: Mutex<State>,
     arrived: Notify,
+    inquiry_handler: OnceLock<InquiryHandler>,
 }
 
 #[derive(Default)]
@@ -40,7 +52,8 @@ struct State {
 
 struct PendingCall {
     session: Session,
-    name: Name,
+    /// `None` for an inquiry.
+    name: Option<Name>,
     since: Tick,
     reply: oneshot::Sender<Vec<u8>>,
 }
@@ -101,6 +114,13 @@ impl Calls {
             return;
         }
         let call = PeerCall { member: member.downgrade(), session, tag, request: bytes.to_vec() };
+        if let (Some(&INQUIRY), Some(handler)) = (bytes.first(), self.inquiry_handler.get().cloned()) {
+            drop(state);
+            // A task, because the handler inspects the member.
+            return member
+                .clock()
+                .spawn(async move { call.reply(&handler(call.request.get(1..).unwrap_or_default())) });
+        }
         if state.queued.len() >= QUEUED_MAX || state.is_refusing {
             drop(state);
             return call.reply(&[]);
@@ -138,10 +158,10 @@ impl Calls {
 
     /// The glock and the start of each call that waits for its reply.
     pub(super) fn waits(&self) -> Vec<(Name, Tick)> {
-        self.state.lock().pending.values().map(|call| (call.name, call.since)).collect()
+        self.state.lock().pending.values().filter_map(|call| Some((call.name?, call.since))).collect()
     }
 
-    async fn call(&self, member: &Member, session: Session, name: Name, request: &[u8]) -> Delivery {
+    async fn call(&self, member: &Member, session: Session, name: Option<Name>, request: &[u8]) -> Delivery {
         let (sender, mut reply) = oneshot::channel();
         let tag = {
             let mut state = self.state.lock();
@@ -159,15 +179,41 @@ impl Calls {
         if !is_sendable || !member.send_call(node_of(session.own), node_of(session.peer), encode(request, tag, CALL)) {
             return Delivery::Unsent;
         }
-        tracing::trace!(lock = %name, kind = request.first(), "call sent");
+        let lock = name.map(tracing::field::display);
+        tracing::trace!(lock, kind = request.first(), "call sent");
         loop {
             if let Some(reply) = member.clock().timeout(WARN_INTERVAL, &mut reply).await {
-                tracing::trace!(lock = %name, kind = reply.as_ref().ok().and_then(|it| it.first()), "call ended");
+                tracing::trace!(lock, kind = reply.as_ref().ok().and_then(|it| it.first()), "call ended");
                 return reply.map_or(Delivery::Lost, Delivery::Reply);
             }
             let node = node_of(session.peer);
-            tracing::warn!(lock = %name, %node, "the holder of a lock has not replied; see 'lunfs status'");
+            tracing::warn!(lock, %node, "the holder of a lock has not replied; see 'lunfs status'");
         }
+    }
+}
+
+#[doc(hidden)]
+impl ClusterHandle {
+    /// Answers the inquiries of peers from now on. `handler` must not block.
+    pub fn answer_inquiries(&self, handler: impl Fn(&[u8]) -> Vec<u8> + Send + Sync + 'static) {
+        self.core.locks.calls.inquiry_handler.set(Arc::new(handler)).ok();
+    }
+
+    /// Sends an inquiry to all other members and victims, and returns their names and replies. A peer has no reply if
+    /// it is silent for `limit`, has failed, or runs a release before 0.4.0.
+    pub async fn inquire(&self, request: &[u8], limit: Duration) -> Vec<(String, Option<Vec<u8>>)> {
+        let (_, present, Some(own)) = self.present() else { return Vec::new() };
+        let request = [&[INQUIRY], request].concat();
+        let ask = async |peer: Writer| {
+            self.member.inspect(|node| node.locks()?.serves_calls(node_of(peer))).filter(|serves| *serves)?;
+            let call = self.core.locks.calls.call(&self.member, Session::new(writer(own), peer), None, &request);
+            match self.core.clock.timeout(limit, call).await? {
+                Delivery::Reply(reply) => Some(reply),
+                _ => None,
+            }
+        };
+        let peers = present.into_iter().filter(|it| it.node != own);
+        join_all(peers.map(async |peer| (peer.name, ask(writer(peer.node)).await))).await
     }
 }
 
@@ -202,7 +248,7 @@ impl CallChannel for ClusterLocks {
     fn call<'a>(&'a self, session: Session, name: Name, request: &'a [u8]) -> BoxFuture<'a, Delivery> {
         Box::pin(async move {
             match self.member() {
-                Ok(member) => self.calls.call(&member, session, name, request).await,
+                Ok(member) => self.calls.call(&member, session, Some(name), request).await,
                 Err(_) => Delivery::Unsent,
             }
         })

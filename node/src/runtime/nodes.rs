@@ -17,8 +17,12 @@ use crate::engine::io::Input;
 use crate::runtime::member::Member;
 use crate::status::{ErrorReply, Fencing, Locks, NodeState, NodeStatus, Nodes, Wait, WaitingRequest};
 
-/// How long to wait for the number of journals, before the nodes are listed without theirs.
+/// How long to wait for the journals of the nodes, before the last known ones are listed.
 const JOURNALS_MAX: Duration = Duration::from_secs(1);
+/// The same while a peer is unreachable or not recovered. A query that needs that peer gets no reply.
+const JOURNALS_STALLED_MAX: Duration = Duration::from_millis(200);
+/// The interval at which a caller checks whether the new members have been read from the disk.
+const NEW_MEMBER_POLL: Duration = Duration::from_millis(20);
 /// The most entries in each list of locks, because a reply is one line of limited length.
 const LISTED_MAX: usize = 200;
 
@@ -46,7 +50,7 @@ impl ClusterHandle {
         self.member.cluster_area().clone().wrap_device(|_| Arc::clone(&self.core.device))
     }
 
-    /// Adds "node NAME `predicate`" to the event log, with one of the next heartbeats.
+    /// Adds the fault "node NAME `predicate`" to the event log, with one of the next heartbeats.
     #[doc(hidden)]
     pub fn log_event(&self, predicate: &str) {
         self.member.log_event(predicate);
@@ -72,6 +76,24 @@ impl ClusterHandle {
     #[doc(hidden)]
     pub fn member_ids(&self) -> Vec<String> {
         self.member.inspect(|node| node.membership().epoch().members.iter().map(ToString::to_string).collect())
+    }
+
+    /// Waits, for at most `limit`, until this node knows the name and the version of each member. It learns of a new
+    /// member from a datagram, but reads those facts from the disk with its next heartbeat.
+    #[doc(hidden)]
+    pub async fn until_members_are_known(&self, limit: Duration) {
+        let are_known = || {
+            self.member.inspect(|node| {
+                let membership = node.membership();
+                membership.present().iter().all(|it| it.version.is_some() || !membership.epoch().has(it.node))
+            })
+        };
+        let poll = async {
+            while !are_known() {
+                self.core.clock.sleep(NEW_MEMBER_POLL).await;
+            }
+        };
+        self.core.clock.timeout(limit, poll).await;
     }
 
     /// Whether a node has failed and is not recovered yet.
@@ -147,22 +169,34 @@ impl ClusterHandle {
         }
     }
 
-    /// The journal of each node, found through the holders of the journal glocks.
+    /// The journal of each node: the current one if that is known in time, or else the last known one.
     async fn journals(&self, fs: &Arc<Fs>) -> HashMap<dlm::NodeId, u32> {
+        let statuses = self.member.inspect(|node| node.membership().peer_statuses(self.member.now()));
+        let is_stalled = self.awaits_recovery() || statuses.iter().any(|status| !status.is_heard);
+        let limit = if is_stalled { JOURNALS_STALLED_MAX } else { JOURNALS_MAX };
+        self.core.clock.timeout(limit, self.query_journals(fs)).await;
+        let mut known = self.core.reports.journals.lock();
+        known.retain(|node, _| statuses.iter().any(|status| crate::engine::lock_node(status.node) == *node));
+        known.clone()
+    }
+
+    /// Finds the journal of each node through the holders of the journal glocks.
+    async fn query_journals(&self, fs: &Arc<Fs>) {
         // The number of journals is in a file that a peer may be changing, and this node may have no lease, so the read
         // may block. It runs in a task, because an operation that has requested a glock must continue until the grant.
         let fs = Arc::clone(fs);
         let (reply, journals) = tokio::sync::oneshot::channel();
         self.core.clock.spawn(async move { drop(reply.send(fs.journals().await)) });
-        let Some(Ok(Ok(journals))) = self.core.clock.timeout(JOURNALS_MAX, journals).await else {
-            return HashMap::new();
-        };
+        let Ok(Ok(journals)) = journals.await else { return };
         let me = self.member.inspect(|node| node.membership().member());
-        let writers = async |jid| match jid == journals.own {
-            true => me.map(|me| (crate::engine::lock_node(me), jid)).into_iter().collect::<Vec<_>>(),
-            false => self.core.locks.holders(Name::journal(jid)).await.into_iter().map(|node| (node, jid)).collect(),
+        let query = async |jid| {
+            let writers = match jid == journals.own {
+                true => Vec::from_iter(me.map(crate::engine::lock_node)),
+                false => self.core.locks.holders(Name::journal(jid)).await,
+            };
+            self.core.reports.journals.lock().extend(writers.into_iter().map(|node| (node, jid)));
         };
-        join_all((0..journals.count).map(writers)).await.into_iter().flatten().collect()
+        join_all((0..journals.count).map(query)).await;
     }
 
     /// The glock requests that are waiting, and the file locks that this node knows of. `requests` are the FUSE

@@ -1,7 +1,7 @@
 //! Writes this node's events to the event log in the cluster area, counts those of failover services, and passes on
 //! *notices*: the events for which the daemon runs the operator's event program.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
 
 use cluster::area::roster::PresentNode;
@@ -23,11 +23,13 @@ const FLUSH_POLL: Duration = Duration::from_millis(10);
 /// The number of events of each kind.
 type EventCounts = BTreeMap<String, u64>;
 
-/// The state behind the reports on services.
+/// The state behind the reports on services and nodes.
 #[derive(Default)]
 pub(super) struct Reports {
     /// The service with the latest event is last.
     counts: Mutex<Vec<(String, EventCounts)>>,
+    /// The last known journal of each node.
+    pub(super) journals: Mutex<HashMap<dlm::NodeId, u32>>,
 }
 
 #[doc(hidden)]
@@ -84,9 +86,22 @@ impl ClusterHandle {
         self.member.with_recorder(|engine, now| engine.log_notice(notice, now));
     }
 
-    /// Takes the notices since the last call.
+    /// Logs "node NAME `predicate`" as an event of this `kind`.
+    pub fn log_own(&self, kind: &str, predicate: &str) {
+        let (name, _) = self.identity();
+        self.log_notice(Notice::new(kind, &name, &format!("node {name} {predicate}")));
+    }
+
+    /// Takes the notices since the last call. A node that was known only by its ID when it joined gets its name.
     pub fn take_notices(&self) -> Vec<Notice> {
-        self.member.with_recorder(|engine, _| engine.take_notices())
+        let (mut notices, present) = self.member.with_recorder(|engine, _| (engine.take_notices(), engine.present()));
+        for notice in &mut notices {
+            if let Some(known) = present.iter().find(|it| it.node.to_string() == notice.node && !it.name.is_empty()) {
+                notice.text = notice.text.replacen(&notice.node, &known.name, 1);
+                notice.node.clone_from(&known.name);
+            }
+        }
+        notices
     }
 
     /// Waits until there may be notices. Only one task may wait.
