@@ -46,9 +46,15 @@ pub mod copy;
 pub mod faults;
 pub mod fence;
 #[doc(hidden)]
+pub mod file_locks;
+#[doc(hidden)]
 pub mod latency;
 #[doc(hidden)]
 pub mod loss;
+#[doc(hidden)]
+pub mod path;
+#[doc(hidden)]
+pub mod quotas;
 #[doc(hidden)]
 pub mod roster;
 #[doc(hidden)]
@@ -197,6 +203,7 @@ pub enum ExtendedCommand {
     /// stopped serving, unless it exits first. No result.
     Restart {
         /// The executable.
+        #[serde(with = "path")]
         program: PathBuf,
         /// The versions of the ledger that `program` can take over.
         ledger_versions: Vec<u64>,
@@ -265,6 +272,23 @@ pub enum ExtendedCommand {
         /// The copy must show one moment.
         is_point_in_time: bool,
     },
+    /// The file locks of all nodes: a [`file_locks::FileLocks`]. Only root gets paths and program names.
+    #[doc(hidden)]
+    FileLocks {
+        /// Only the locks of this inode.
+        inode: Option<u64>,
+    },
+    /// The fullest quotas: a list of [`quotas::QuotaUsage`].
+    #[doc(hidden)]
+    Quotas,
+    /// Logs the event that an operator has run a command. No result.
+    #[doc(hidden)]
+    RecordCommand {
+        /// The operator's login name.
+        user: String,
+        /// The command line, without secrets.
+        line: String,
+    },
 }
 
 /// A command about services. Only `List` and `Review` have a result.
@@ -308,7 +332,8 @@ impl ExtendedCommand {
             Self::GrowChecked { .. } | Self::SetFencing { .. } | Self::TestFencing { .. } => true,
             Self::Restart { .. } | Self::Clear | Self::Forget { .. } | Self::CopyTree { .. } => true,
             Self::LockDirectory { .. } | Self::UnlockDirectory { .. } | Self::Affected { .. } => true,
-            Self::Roster | Self::Readiness | Self::Symptoms => false,
+            Self::Roster | Self::Readiness | Self::Symptoms | Self::FileLocks { .. } => false,
+            Self::Quotas | Self::RecordCommand { .. } => true,
         }
     }
 }
@@ -337,8 +362,10 @@ pub enum Outcome {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Volume {
     /// Device or image.
+    #[serde(with = "path")]
     pub device: PathBuf,
     /// The path on which the volume was mounted.
+    #[serde(with = "path")]
     pub mounted_on: PathBuf,
     /// The PID of the daemon.
     pub pid: u32,

@@ -1,5 +1,8 @@
 //! Conditions that make the programs of one node wait or fail although every node is a healthy member.
 
+use std::path::PathBuf;
+use std::time::SystemTime;
+
 use serde::{Deserialize, Serialize};
 
 /// The state of one node. Every client may read it.
@@ -23,6 +26,39 @@ pub struct Symptoms {
     pub unstable_peers: Vec<String>,
     /// `None` from an older daemon.
     pub memory: Option<Memory>,
+    /// The mount is shared and has no guardian, so it would not outlive its daemon.
+    pub lacks_guardian: bool,
+    /// `None` from an older daemon, and for a mount that has no events.
+    pub event_program: Option<EventProgram>,
+    /// The latest scrub that any node has completed.
+    pub last_scrub: Option<LastScrub>,
+    /// False from an older daemon, and for a mount that is not a cluster member.
+    pub keeps_last_scrub: bool,
+}
+
+/// The program that a node runs for each event.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct EventProgram {
+    /// It need not exist.
+    #[serde(with = "crate::path")]
+    pub path: PathBuf,
+    /// When it last failed and why, without its output. `lunfs clear` removes this.
+    pub failure: Option<(SystemTime, String)>,
+}
+
+/// A scrub that has checked the whole volume.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct LastScrub {
+    /// The node that ran it.
+    pub node: String,
+    /// When it ended, in seconds since 1970.
+    pub time_s: u64,
+    /// The corrupt and unreadable blocks that it has found.
+    pub bad_blocks: u64,
 }
 
 impl Symptoms {

@@ -1,4 +1,4 @@
-//! Lists the lunfs lines of fstab.
+//! Lists the lines of fstab.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -24,6 +24,8 @@ pub struct Line {
     pub source: String,
     /// The mount point.
     pub target: String,
+    /// The type of the filesystem.
+    pub kind: String,
     /// Separated by commas.
     pub options: String,
 }
@@ -33,6 +35,12 @@ impl Line {
     #[must_use]
     pub fn has(&self, name: &str) -> bool {
         self.options.split(',').any(|option| option == name || option.split_once('=').is_some_and(|it| it.0 == name))
+    }
+
+    /// Whether mount(8) calls lunfs for it.
+    #[must_use]
+    pub fn is_ours(&self) -> bool {
+        ["lunfs", "fuse.lunfs"].contains(&self.kind.as_str())
     }
 
     /// Whether it mounts in single-node mode.
@@ -65,16 +73,25 @@ pub fn link_to(device: &Path) -> Option<PathBuf> {
 /// # Errors
 /// findmnt(8) cannot be run.
 pub fn lines() -> io::Result<Vec<Line>> {
-    let columns = ["--output", "SOURCE,TARGET,OPTIONS", "--types", "lunfs,fuse.lunfs"];
+    Ok(all_lines()?.into_iter().filter(Line::is_ours).collect())
+}
+
+/// The lines of all types. Invalid UTF-8 is replaced.
+///
+/// # Errors
+/// findmnt(8) cannot be run.
+pub fn all_lines() -> io::Result<Vec<Line>> {
+    let columns = ["--output", "SOURCE,TARGET,FSTYPE,OPTIONS"];
     // The caller's PATH may lead into a mount that waits for the caller.
     let mut findmnt = Command::new("findmnt");
     let listed = findmnt.env("PATH", SYSTEM_PATH).args(["--fstab", "--json", "--list"]).args(columns).output()?;
-    let listed: Value = serde_json::from_slice(&listed.stdout).unwrap_or_default();
+    let listed: Value = serde_json::from_str(&String::from_utf8_lossy(&listed.stdout)).unwrap_or_default();
     let parse = |line: &Value| {
         let column = |name| line.get(name).and_then(Value::as_str).map(str::to_owned);
         Some(Line {
             source: column("source")?,
             target: column("target")?,
+            kind: column("fstype").unwrap_or_default(),
             options: column("options").unwrap_or_default(),
         })
     };

@@ -5,6 +5,8 @@ pub mod client;
 mod compat;
 pub mod connection;
 #[doc(hidden)]
+pub mod event_program;
+#[doc(hidden)]
 pub mod faults;
 pub mod features;
 #[doc(hidden)]

@@ -32,8 +32,10 @@ pub struct Record {
     /// The PID of the daemon.
     pub pid: u32,
     /// The device it serves.
+    #[serde(with = "control::path")]
     pub device: PathBuf,
     /// The path on which the volume was mounted.
+    #[serde(with = "control::path")]
     pub mounted_on: PathBuf,
     /// Other nodes may have the device mounted as well, also on this machine.
     #[serde(default)]

@@ -153,7 +153,7 @@ fn local_counters(fs: &Fs, local: &NodeStatus) -> NodeCounters {
     }
 }
 
-fn full_path(mount_point: &Path, path: &[u8]) -> String {
+pub(super) fn full_path(mount_point: &Path, path: &[u8]) -> String {
     let below = String::from_utf8_lossy(path);
     mount_point.join(below.trim_start_matches('/')).to_string_lossy().into_owned()
 }

@@ -1,57 +1,60 @@
-//! Serves the control socket, through which `lunfs` commands reach the daemon.
+//! Executes the requests that `lunfs` commands send over the control socket.
 
 use std::io;
-use std::os::unix::fs::PermissionsExt;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::pin::pin;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
+use cluster::area::ring::Event;
+use cluster::engine::notice::Notice;
 use fs_core::attr::Capabilities;
 use fs_core::error::{FsError, one_line};
 use fs_core::fs::Fs;
 use fs_core::interrupt::interruptible;
 use fs_core::mount::peers::Unreported;
-use futures_util::future::{Either, select};
+use futures_util::future::{Either, OptionFuture, join, select};
 use mounts::restart::Takeover;
 use node::runtime::ClusterHandle;
 use rustix::io::Errno;
 use serde::Serialize;
 use serde_json::Value;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
-use tokio::net::{UnixListener, UnixStream};
-use tokio::sync::Semaphore;
+use tokio::net::UnixStream;
 use tokio::time::timeout;
 
 use crate::bounded::{self, UnmountInterrupt};
 use crate::control::loss::Affected;
+use crate::control::symptoms::Symptoms;
 use crate::control::{
     Command, ErrorReply, ExtendedCommand, ExtendedRequest, Grown, Journals, LINE_MAX_BYTES, Outcome, Request, Response,
-    Space, Trimmed, VERSION, Volume, WaitingRequest,
+    ServiceRequest, Space, Trimmed, VERSION, Volume, WaitingRequest,
 };
 use crate::daemon::copies::TreeCopies;
 use crate::daemon::directory_locks::DirectoryLocks;
+use crate::daemon::events::program;
 use crate::daemon::faults::FaultPublisher;
+use crate::daemon::file_locks::LockLister;
+use crate::daemon::guardian_handle::GuardianHandle;
 use crate::daemon::mount_watch::MountWatch;
 use crate::daemon::restart::DaemonRestart;
 use crate::daemon::scrub::ScrubRunner;
 use crate::daemon::services::MountServices;
-use crate::daemon::{activity, roster, symptoms, trees};
+use crate::daemon::{activity, quota_usage, roster, symptoms, trees};
 use crate::error::NOT_UNDERSTOOD;
 use crate::kernel::{FuseNodeId, InFlightRequests, RequestSummary};
 use crate::system::settings::Settings;
 use crate::takeover::Tracker;
 
-/// The limit on concurrent connections of unprivileged users.
-const CLIENTS_MAX: usize = 32;
 /// How long an unprivileged client may take to send a request or to read the reply. It occupies one of the limited
 /// connections meanwhile.
 const CLIENT_TIMEOUT: Duration = Duration::from_secs(10);
 /// FUSE requests that have waited less than this are not listed, because a busy mount always has some.
 const LISTED_WAIT_MIN: Duration = Duration::from_secs(1);
-/// The pause after accept(2) has failed. An immediate retry would meet the same lack of resources.
-const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
+/// How long a report and a change wait for the name and the version of a node that has just joined.
+const REPORT_NAMES_MAX: Duration = Duration::from_secs(1);
+const CHANGE_NAMES_MAX: Duration = Duration::from_secs(5);
 
 /// The share of a reply's line that one list of faults may take.
 const FAULTS_BYTES_MAX: usize = 30 << 10;
@@ -61,13 +64,6 @@ const PROCESSES_MAX: usize = FAULTS_BYTES_MAX / 8;
 
 /// How often `sync` checks whether page writeback has finished.
 const WRITEBACK_POLL: Duration = Duration::from_millis(5);
-
-/// The listening socket. Dropping it removes the socket file.
-#[derive(Debug)]
-pub(crate) struct ControlSocket {
-    listener: Option<UnixListener>,
-    path: PathBuf,
-}
 
 /// Executes control commands, and holds the parts of the daemon that they need.
 pub(crate) struct ControlServer {
@@ -91,6 +87,10 @@ pub(crate) struct ControlServer {
     pub(crate) copies: TreeCopies,
     /// Present if `cluster` is.
     pub(crate) roster: Option<Arc<roster::RosterKeeper>>,
+    /// The file of the event program's runner. Present if `cluster` is.
+    pub(crate) runner_file: Option<PathBuf>,
+    pub(crate) lock_lister: LockLister,
+    pub(super) guardian: Weak<GuardianHandle>,
 }
 
 /// The state of a client while one of its requests runs.
@@ -103,66 +103,9 @@ struct ControlClient {
     pid: u32,
 }
 
-impl ControlSocket {
-    /// Creates the socket. Must be called within the runtime.
-    ///
-    /// # Errors
-    /// The socket cannot be bound, or its permissions cannot be set.
-    pub(crate) fn bind(path: &Path) -> io::Result<Self> {
-        // The socket is named after this daemon's mount, so an existing file is left over from an earlier daemon.
-        std::fs::remove_file(path).ok();
-        let listener = Some(UnixListener::bind(path)?);
-        let socket = Self { listener, path: path.to_owned() };
-        // Any user may connect. Permissions are checked for each request.
-        std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o666))?;
-        Ok(socket)
-    }
-
-    /// Accepts and serves connections for as long as the future is polled.
-    pub(crate) fn serve(&mut self, server: ControlServer) -> impl Future<Output = ()> + Send + 'static {
-        let listener = self.listener.take();
-        async move {
-            let Some(listener) = listener else { return };
-            let server = Arc::new(server);
-            let permits = Arc::new(Semaphore::new(CLIENTS_MAX));
-            loop {
-                let stream = match listener.accept().await {
-                    Ok((stream, _)) => stream,
-                    Err(error) => {
-                        // For example EMFILE. The daemon must keep listening, or a frozen volume could never be thawed.
-                        tracing::warn!(%error, "cannot accept a control connection; retrying");
-                        tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
-                        continue;
-                    }
-                };
-                let Ok(is_root) = stream.peer_cred().map(|peer| peer.uid() == 0) else { continue };
-                let permit = match Arc::clone(&permits).try_acquire_owned() {
-                    _ if is_root => None,
-                    Ok(permit) => Some(permit),
-                    // The connection limit is reached. The client sees its connection closed.
-                    Err(_) => continue,
-                };
-                let server = Arc::clone(&server);
-                tokio::spawn(async move {
-                    if let Err(error) = server.serve_connection(stream, is_root).await {
-                        tracing::debug!(%error, "control client disconnected");
-                    }
-                    drop(permit);
-                });
-            }
-        }
-    }
-}
-
-impl Drop for ControlSocket {
-    fn drop(&mut self) {
-        std::fs::remove_file(&self.path).ok();
-    }
-}
-
 impl ControlServer {
     /// Serves the requests of one client until it closes the connection.
-    async fn serve_connection(&self, stream: UnixStream, is_root: bool) -> io::Result<()> {
+    pub(super) async fn serve_connection(&self, stream: UnixStream, is_root: bool) -> io::Result<()> {
         let pid = stream.peer_cred()?.pid().map_or(0, i32::unsigned_abs);
         let (reader, mut writer) = stream.into_split();
         let mut reader = BufReader::new(reader);
@@ -228,6 +171,7 @@ impl ControlServer {
         check_request(version, is_root || !command.needs_root())?;
         match command {
             Command::Nodes => {
+                self.cluster()?.until_members_are_known(REPORT_NAMES_MAX).await;
                 let report = self.cluster()?.report(&self.fs).await;
                 serde_json::to_value(report).map_err(|error| error_reply(Errno::IO, error.to_string()))
             }
@@ -250,7 +194,10 @@ impl ControlServer {
         is_root: bool,
         client: &ControlClient,
     ) -> Result<Value, ErrorReply> {
-        let mount_point = self.mounted_on.to_string_lossy();
+        if let Some((cluster, limit)) = self.cluster.as_ref().zip(wait_for_names(&command)) {
+            cluster.until_members_are_known(limit).await;
+        }
+        let mount_point = support::shell::word(&self.mounted_on);
         match command {
             ExtendedCommand::Service { request } => self.services.handle(request, is_root).await,
             ExtendedCommand::Services => reply(self.services.overview(is_root).await?),
@@ -271,8 +218,19 @@ impl ControlServer {
                 reply(self.cluster()?.service_readiness(manager).ok_or_else(unread)?)
             }
             ExtendedCommand::Scrub { request } => reply(self.scrubber.handle(request, is_root).await?),
-            ExtendedCommand::Symptoms => {
-                reply(symptoms::collect(&self.fs, &self.requests, self.cluster.as_ref()).await)
+            ExtendedCommand::Symptoms => reply(self.symptoms().await),
+            ExtendedCommand::FileLocks { inode } => {
+                let blocked = self.waiting().into_iter().map(|request| request.inode);
+                let mount_point = is_root.then_some(self.mounted_on.as_path());
+                reply(self.lock_lister.all(self.cluster()?, inode, blocked, mount_point).await)
+            }
+            ExtendedCommand::Quotas => {
+                let late = || error_reply(Errno::TIMEDOUT, "the volume is blocked; see 'lunfs status'".to_owned());
+                reply(self.until_unmounting(quota_usage::fullest(&self.fs)).await?.ok_or_else(late)?)
+            }
+            ExtendedCommand::RecordCommand { user, line } => {
+                self.record_command(&user, &line).await;
+                Ok(Value::Null)
             }
             ExtendedCommand::Takeover => reply(&self.takeover),
             ExtendedCommand::LockDirectory { inode, holder, is_sole } => {
@@ -301,6 +259,7 @@ impl ControlServer {
                 reply(faults)
             }
             ExtendedCommand::Clear => {
+                self.runner_file.as_deref().into_iter().for_each(program::clear_failure);
                 let late = "the disk does not respond, or this node has no lease; see 'lunfs status'";
                 let mut outcome =
                     self.faults.clear().await.ok_or_else(|| error_reply(Errno::TIMEDOUT, late.to_owned()))?;
@@ -343,6 +302,28 @@ impl ControlServer {
                 Ok(Value::Null)
             }
             _ => Err(error_reply(Errno::INVAL, format!("{NOT_UNDERSTOOD}: unknown variant"))),
+        }
+    }
+
+    async fn symptoms(&self) -> Symptoms {
+        let last_scrub = OptionFuture::from(self.roster.as_ref().map(roster::RosterKeeper::last_scrub));
+        let (mut symptoms, last_scrub) =
+            join(symptoms::collect(&self.fs, &self.requests, self.cluster.as_ref()), last_scrub).await;
+        symptoms.last_scrub = last_scrub.flatten();
+        symptoms.event_program = self.runner_file.as_deref().map(program::state);
+        symptoms.lacks_guardian = self.tracker.is_some() && !self.guardian.upgrade().is_some_and(|it| it.is_running());
+        symptoms.keeps_last_scrub = self.roster.is_some();
+        symptoms
+    }
+
+    /// Returns when the event is on the disk, or after one lease.
+    async fn record_command(&self, user: &str, line: &str) {
+        let node = self.cluster.as_ref().map_or_else(|| "this host".to_owned(), |cluster| cluster.identity().0);
+        let notice = Notice::new("command", &node, &Event::command(user, &node, line));
+        tracing::info!("{}", notice.text);
+        if let Some(cluster) = &self.cluster {
+            cluster.log_notice(notice);
+            cluster.flush_events().await;
         }
     }
 
@@ -406,7 +387,7 @@ impl ControlServer {
             return Err(error_reply(Errno::INVAL, message));
         }
         if let Some(cluster) = &self.cluster {
-            cluster.log_event("thawed the volume");
+            cluster.log_own("volume_thawed", "thawed the volume");
         }
         self.mount_watch.recheck();
         Ok(())
@@ -437,7 +418,7 @@ impl ControlServer {
                 self.fs.freeze().await?;
                 client.has_frozen.store(true, Ordering::Relaxed);
                 if let Some(cluster) = &self.cluster {
-                    cluster.log_event("froze the volume");
+                    cluster.log_own("volume_frozen", "froze the volume");
                 }
             }
             Command::ReadOnly { read_only } => {
@@ -483,6 +464,19 @@ impl ControlServer {
             settings: self.settings.clone(),
         };
         Ok(Space { volume, is_stale })
+    }
+}
+
+/// How long `command` waits for the name and the version of a node that has just joined; `None` if it needs neither.
+const fn wait_for_names(command: &ExtendedCommand) -> Option<Duration> {
+    use ExtendedCommand as C;
+    match command {
+        C::Roster | C::Services | C::Fencing | C::Contention { .. } | C::FileLocks { .. } => Some(REPORT_NAMES_MAX),
+        C::Service { request: ServiceRequest::List } => Some(REPORT_NAMES_MAX),
+        C::Service { request: ServiceRequest::Review(_) | ServiceRequest::Change(_) } => Some(CHANGE_NAMES_MAX),
+        C::EditServices { .. } | C::Forget { .. } | C::GrowChecked { .. } => Some(CHANGE_NAMES_MAX),
+        C::RotateKey { .. } | C::SetFencing { .. } | C::TestFencing { .. } => Some(CHANGE_NAMES_MAX),
+        _ => None,
     }
 }
 

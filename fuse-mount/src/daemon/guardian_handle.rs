@@ -4,7 +4,7 @@ use std::io::{self, PipeWriter};
 use std::os::fd::AsRawFd;
 use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, Command};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -33,7 +33,6 @@ pub(super) struct GuardianHandle {
     pub(super) fs: FsId,
     /// The directory against which relative paths in this program's arguments are resolved.
     pub(super) working_dir: PathBuf,
-    pub(super) is_foreground: bool,
 }
 
 #[derive(Default)]
@@ -42,6 +41,8 @@ pub(super) struct GuardianLink {
     pipe: Option<PipeWriter>,
     /// The daemon's last message, once it is exiting. A guardian that is being started gets it too.
     ending: Option<Ending>,
+    /// The guardian has ended, and no other could be started.
+    is_missing: bool,
 }
 
 impl GuardianLink {
@@ -70,6 +71,10 @@ impl GuardianHandle {
         link.end_if_dismissed();
     }
 
+    pub(super) fn is_running(&self) -> bool {
+        !self.link.lock().is_missing
+    }
+
     fn spawn(&self) -> io::Result<Child> {
         let name = std::env::args_os().next().unwrap_or_else(|| "lunfs".into());
         let (messages, pipe) = io::pipe()?;
@@ -88,8 +93,6 @@ impl GuardianHandle {
             .env(DESCRIPTORS, [&cache_note, &ledger, &spill].map(|fd| fd.as_raw_fd().to_string()).join(" "))
             .stdin(messages)
             .stdout(self.kernel.descriptor()?)
-            // The caller of mount(8) may read standard error until end of file, so the guardian must not keep it open.
-            .stderr(if self.is_foreground { Stdio::inherit() } else { Stdio::null() })
             // Terminal signals that end the daemon must not reach the guardian.
             .process_group(0)
             .spawn()?;
@@ -122,7 +125,9 @@ impl GuardianHandle {
                 }
                 next.spawn()
             });
-            match respawn.await {
+            let respawned = respawn.await;
+            self.link.lock().is_missing = !matches!(respawned, Ok(Ok(_)));
+            match respawned {
                 Ok(Ok(next)) => {
                     tracing::warn!("guardian process exited or stopped responding; started a new one");
                     guardian = Some(next);

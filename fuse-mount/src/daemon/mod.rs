@@ -31,6 +31,7 @@ mod activity;
 pub(crate) mod attach;
 mod budget;
 mod control;
+mod control_socket;
 mod copies;
 mod corruption;
 mod crash;
@@ -41,6 +42,7 @@ mod driver;
 #[doc(hidden)]
 pub mod events;
 mod faults;
+mod file_locks;
 pub mod guardian;
 mod guardian_handle;
 #[doc(hidden)]
@@ -52,6 +54,7 @@ mod plan;
 mod priority;
 #[doc(hidden)]
 pub mod proxy;
+mod quota_usage;
 mod restart;
 mod roster;
 mod scrub;
@@ -94,7 +97,8 @@ pub struct MountRequest {
 /// The mount has failed.
 pub fn start(request: &MountRequest, daemon_arguments: &[OsString]) -> Result<(), MountError> {
     let paths = MountPaths::resolve(request, DaemonRole::First)?;
-    if let Some(warning) = vhdx::checkpoint_warning(&paths.device, request.options.fs.read_only) {
+    let checkpoint = vhdx::checkpoint_warning(&paths.device, request.options.fs.read_only);
+    for warning in checkpoint.map(|it| it.to_string()).into_iter().chain(request.options.warning()) {
         eprintln!("mount.lunfs: warning: {warning}");
     }
     if request.fake {

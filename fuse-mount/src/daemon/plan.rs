@@ -3,7 +3,6 @@
 use std::path::PathBuf;
 
 use cluster::times::{DeadAfter, Lease};
-use fs_core::fs::Replay;
 use node::runtime::Durable;
 
 use super::device::device_of;
@@ -13,7 +12,6 @@ use super::{MountRequest, vhdx};
 use crate::coherence::CacheMode;
 use crate::error::MountError;
 use crate::guardian::successor;
-use crate::kernel::Transport;
 use crate::system::options::Options;
 use crate::system::{leftover, mountinfo, syscall, target};
 
@@ -60,7 +58,8 @@ impl<'a> MountPlan<'a> {
     pub(super) fn new(request: &MountRequest, role: DaemonRole<'a>) -> Result<Self, MountError> {
         let paths = MountPaths::resolve(request, role)?;
         let requested = &request.options;
-        if let Some(warning) = vhdx::checkpoint_warning(&paths.device, requested.fs.read_only) {
+        let checkpoint = vhdx::checkpoint_warning(&paths.device, requested.fs.read_only);
+        for warning in checkpoint.map(|it| it.to_string()).into_iter().chain(requested.warning()) {
             tracing::warn!("{warning}");
         }
         for option in &requested.ignored {
@@ -115,7 +114,7 @@ impl MountPaths {
         if !rustix::process::geteuid().is_root() {
             return Err(MountError::NotRoot);
         }
-        check_single_options(&request.options)?;
+        request.options.check_single()?;
         syscall::open_fuse().map_err(MountError::NoFuse)?;
         let target = match target::resolve(&request.target) {
             // The mount may have been moved, or exist only in other namespaces.
@@ -163,21 +162,5 @@ impl MountPaths {
             }
             _ => Ok(()),
         }
-    }
-}
-
-/// Refuses options that need `single`, and `services` together with `single`.
-fn check_single_options(options: &Options) -> Result<(), MountError> {
-    if options.single && options.runs_services() {
-        let reason = "a mount with 'single' runs no services";
-        return Err(MountError::NotYet { option: "services".to_owned(), reason });
-    }
-    let refused = [
-        ("norecovery", options.fs.replay == Replay::Never),
-        ("transport=fuser", options.transport == Transport::Fuser),
-    ];
-    match refused.into_iter().find(|(_, is_requested)| *is_requested && !options.single) {
-        Some((option, _)) => Err(MountError::NeedsSingle { option }),
-        None => Ok(()),
     }
 }

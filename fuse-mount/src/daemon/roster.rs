@@ -17,7 +17,7 @@ use rustix::io::Errno;
 use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 
-use crate::control::{self, ErrorReply};
+use crate::control::{self, ErrorReply, symptoms::LastScrub};
 
 /// How long a mount, an unmount and a status command wait for the disk.
 const WAIT_MAX: Duration = Duration::from_secs(1);
@@ -133,6 +133,24 @@ impl RosterKeeper {
             standby: Vec::new(),
             service_events: self.cluster.service_event_counts(),
         }
+    }
+
+    /// The latest scrub of any node. If the disk does not respond, it is the last known one.
+    pub(super) async fn last_scrub(self: &Arc<Self>) -> Option<LastScrub> {
+        self.synchronize(WAIT_MAX, false).await;
+        let completed = self.known.lock().last_scrub().cloned()?;
+        let mut scrub = LastScrub::default();
+        (scrub.node, scrub.time_s, scrub.bad_blocks) = (completed.node, completed.time_s, completed.bad_blocks);
+        Some(scrub)
+    }
+
+    /// Records that this node has completed a scrub.
+    pub(super) async fn note_scrub(self: &Arc<Self>, bad_blocks: u64) {
+        self.synchronize(WAIT_MAX, false).await;
+        let (name, _) = self.cluster.identity();
+        self.known.lock().record_scrub(&name, now_s(), bad_blocks);
+        self.synchronize(WAIT_MAX, true).await;
+        self.changed.notify_one();
     }
 
     pub(super) async fn forget(self: &Arc<Self>, name: &str) -> Result<(), ErrorReply> {

@@ -21,6 +21,7 @@ use tokio::time::timeout;
 
 use super::corruption::CorruptionFlag;
 use super::faults::FaultPublisher;
+use super::roster::RosterKeeper;
 use super::volume::MountedVolume;
 use crate::control::ErrorReply;
 use crate::control::faults::Corruption;
@@ -38,6 +39,7 @@ pub(crate) struct ScrubRunner {
     cluster: Option<ClusterHandle>,
     corruption: Arc<CorruptionFlag>,
     faults: FaultPublisher,
+    roster: Option<Arc<RosterKeeper>>,
     slot: Mutex<ScrubSlot>,
 }
 
@@ -78,10 +80,10 @@ impl ScrubRun {
 }
 
 impl ScrubRunner {
-    pub(super) fn new(volume: &MountedVolume, faults: FaultPublisher) -> Self {
+    pub(super) fn new(volume: &MountedVolume, faults: FaultPublisher, roster: Option<Arc<RosterKeeper>>) -> Self {
         let fs = Arc::clone(&volume.fs);
         let corruption = Arc::clone(&volume.corruption);
-        Self { fs, cluster: volume.cluster(), corruption, faults, slot: Mutex::default() }
+        Self { fs, cluster: volume.cluster(), corruption, faults, roster, slot: Mutex::default() }
     }
 
     pub(super) async fn handle(
@@ -147,19 +149,23 @@ impl ScrubRunner {
     }
 
     async fn drive(self: Arc<Self>, run: Arc<ScrubRun>) {
-        self.log("started a scrub");
+        self.log("scrub_started", "started a scrub");
         let (end, ended) = oneshot::channel::<()>();
         let work = interruptible(Box::new(Cancellation(Arc::clone(&run))), self.fs.scrub(&run.scrub));
         let (result, ()) = join(work.inspect(|_| drop(end)), self.keep_recording(&run.scrub, ended)).await;
-        let (state, verb, cause) = match result {
-            Ok(()) => (State::Finished, "finished", None),
-            Err(FsError::Interrupted) => (State::Cancelled, "cancelled", run.cancelled.borrow().map(str::to_owned)),
-            Err(error) => (State::Failed, "could not finish", Some(one_line(&error))),
+        let (state, kind, verb, cause) = match result {
+            Ok(()) => (State::Finished, "scrub_finished", "finished", None),
+            Err(FsError::Interrupted) => {
+                (State::Cancelled, "scrub_cancelled", "cancelled", run.cancelled.borrow().map(str::to_owned))
+            }
+            Err(error) => (State::Failed, "scrub_failed", "could not finish", Some(one_line(&error))),
         };
         let Report { inodes, corrupt_blocks, unreadable_blocks, elapsed_ms, .. } = self.report(&run, 0);
-        self.log(&format!(
-            "{verb} a scrub: {inodes} inodes, {corrupt_blocks} corrupt and {unreadable_blocks} unreadable block(s)"
-        ));
+        let counts = format!("{inodes} inodes, {corrupt_blocks} corrupt and {unreadable_blocks} unreadable block(s)");
+        self.log(kind, &format!("{verb} a scrub: {counts}"));
+        if let Some(roster) = self.roster.as_ref().filter(|_| state == State::Finished) {
+            roster.note_scrub((corrupt_blocks + unreadable_blocks) as u64).await;
+        }
         run.report.send_modify(|report| (report.state, report.cause, report.elapsed_ms) = (state, cause, elapsed_ms));
     }
 
@@ -190,7 +196,7 @@ impl ScrubRunner {
                     problem,
                     "scrub found corruption; unmount the volume on all nodes and run fsck.lunfs"
                 );
-                self.log(&format!("detected corruption: block {block}: {problem}"));
+                self.log("fault", &format!("detected corruption: block {block}: {problem}"));
                 is_announced = true;
             }
             if corrupt.is_empty() || self.corruption.write(corrupt).await {
@@ -199,10 +205,10 @@ impl ScrubRunner {
         }
     }
 
-    fn log(&self, predicate: &str) {
+    fn log(&self, kind: &str, predicate: &str) {
         tracing::info!("this node {predicate}");
         if let Some(cluster) = &self.cluster {
-            cluster.log_event(predicate);
+            cluster.log_own(kind, predicate);
         }
     }
 

@@ -8,11 +8,13 @@ use tokio::runtime::Runtime;
 use tokio::task::JoinHandle;
 
 use super::attach::{Attached, log_start, start_tracking, watch_peers};
-use super::control::{ControlServer, ControlSocket};
+use super::control::ControlServer;
+use super::control_socket::ControlSocket;
 use super::copies::TreeCopies;
 use super::directory_locks::DirectoryLocks;
 use super::events::EventTasks;
 use super::faults::{FaultPublisher, FaultSources};
+use super::file_locks::LockLister;
 use super::guardian_handle::GuardianHandle;
 use super::mount_watch::{MountWatch, watch};
 use super::plan::{DaemonRole, MountPaths, MountPlan};
@@ -98,7 +100,8 @@ impl ActiveMount {
         let device = Arc::clone(&volume.device);
         let sources = FaultSources { fs: filesystem, device, cluster: volume.cluster(), tracker: tracker.clone() };
         let faults = FaultPublisher::start(runtime, sources, &plan.paths.target);
-        let scrubber = Arc::new(ScrubRunner::new(volume, faults.clone()));
+        let roster = events.map(|events| Arc::clone(&events.roster));
+        let scrubber = Arc::new(ScrubRunner::new(volume, faults.clone(), roster.clone()));
         let registration = register(fs, &plan.paths, volume.fs.uuid());
         let socket = registration.as_ref().and_then(|registration| {
             let server = ControlServer {
@@ -118,7 +121,10 @@ impl ActiveMount {
                 faults: faults.clone(),
                 scrubber: Arc::clone(&scrubber),
                 copies: TreeCopies::new(Arc::clone(&volume.fs)),
-                roster: events.map(|events| Arc::clone(&events.roster)),
+                roster,
+                lock_lister: LockLister::start(volume),
+                runner_file: events.map(|events| events.runner_file.clone()),
+                guardian: guardian.as_ref().map(Arc::downgrade).unwrap_or_default(),
             };
             listen(registration, server)
         });
@@ -192,8 +198,7 @@ fn start_guardian(
     let cache_note = Arc::clone(&volume.cache_note);
     let fs = attached.fs;
     let working_dir = plan.working_dir.clone();
-    let is_foreground = plan.options.foreground;
-    GuardianHandle { link, cache_note, ledger, heartbeat, kernel, fs, working_dir, is_foreground }
+    GuardianHandle { link, cache_note, ledger, heartbeat, kernel, fs, working_dir }
         .start(runtime)
         .inspect_err(
             |error| tracing::error!(%error, "cannot start the guardian process; the mount will not outlive its daemon"),

@@ -114,7 +114,8 @@ impl MountServices {
     }
 
     fn started(&self) -> Result<&StartedServices, ErrorReply> {
-        let message = "this mount is not a cluster member, so it has no services; see 'lunfs adopt'";
+        let message = "this mount is not a cluster member, so it shows no services; use a mount that is not \
+                       'single,ro'. If the volume has no cluster area, see 'lunfs adopt'";
         self.started.get().ok_or_else(|| error_reply(Errno::OPNOTSUPP)(message.to_owned()))
     }
 

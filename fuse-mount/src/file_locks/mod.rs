@@ -227,6 +227,15 @@ impl FileLocks {
 
     /// The locks that local programs hold or wait for, and the ranges of peers on the files that this node masters.
     pub(crate) fn list(&self) -> Vec<FileLock> {
+        self.collect(true)
+    }
+
+    /// The locks that local programs hold or wait for.
+    pub(crate) fn list_own(&self) -> Vec<FileLock> {
+        self.collect(false)
+    }
+
+    fn collect(&self, includes_peers: bool) -> Vec<FileLock> {
         let files: Vec<_> = self.table.lock().files.iter().map(|(number, file)| (*number, Arc::clone(file))).collect();
         let mut listed = Vec::new();
         for (inode, file) in files {
@@ -240,7 +249,9 @@ impl FileLocks {
             let Some(locks) = node.locks() else { return };
             for listing in locks.ranges().filter(|listing| listing.name.class == RANGES) {
                 let held = listing.held.iter().map(|range| (range, false));
-                listed.extend(held.chain(listing.waiting.iter().map(|range| (range, true))).map(|(range, waits)| {
+                let all = held.chain(listing.waiting.iter().map(|range| (range, true)));
+                let selected = all.filter(|(range, _)| includes_peers || range.owner.node == locks.me());
+                listed.extend(selected.map(|(range, waits)| {
                     let last = range.range.last();
                     FileLock {
                         inode: listing.name.number,

@@ -52,9 +52,12 @@ pub struct Options {
 /// The default cache size. A small machine gets an eighth of its memory, rounded up to a multiple of the smallest
 /// cache.
 fn default_cache_bytes() -> u64 {
+    (memory_bytes() / 8).clamp(1, MountOptions::default().cache_bytes).next_multiple_of(16 << 20)
+}
+
+fn memory_bytes() -> u64 {
     let system = rustix::system::sysinfo();
-    let eighth = u64::try_from(u128::from(system.totalram) * u128::from(system.mem_unit) / 8).unwrap_or(u64::MAX);
-    eighth.clamp(1, MountOptions::default().cache_bytes).next_multiple_of(16 << 20)
+    u64::try_from(u128::from(system.totalram) * u128::from(system.mem_unit)).unwrap_or(u64::MAX)
 }
 
 impl Default for Options {
@@ -183,6 +186,37 @@ impl Options {
             }
         }
         Ok(options)
+    }
+
+    /// Refuses options that need `single`, and `services` together with `single`.
+    ///
+    /// # Errors
+    /// The first such option.
+    #[doc(hidden)]
+    pub fn check_single(&self) -> Result<(), MountError> {
+        if self.single && self.runs_services() {
+            let reason = "a mount with 'single' runs no services";
+            return Err(MountError::NotYet { option: "services".to_owned(), reason });
+        }
+        let refused =
+            [("norecovery", self.fs.replay == Replay::Never), ("transport=fuser", self.transport == Transport::Fuser)];
+        match refused.into_iter().find(|(_, is_requested)| *is_requested && !self.single) {
+            Some((option, _)) => Err(MountError::NeedsSingle { option }),
+            None => Ok(()),
+        }
+    }
+
+    /// Why these valid options are a risk on this machine.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn warning(&self) -> Option<String> {
+        let [cache_mib, memory_mib] = [self.fs.cache_bytes >> 20, memory_bytes() >> 20];
+        (cache_mib > memory_mib / 2).then(|| {
+            format!(
+                "cache={cache_mib}M is more than half of this machine's memory ({memory_mib} MiB). The daemon locks \
+                 its memory, so the kernel kills other programs when the cache fills; choose a smaller cache"
+            )
+        })
     }
 
     /// The `dead_after` that this mount sets for the whole cluster.

@@ -49,6 +49,7 @@ impl EventFeed {
                 Err(error) => {
                     self.dropped += 1;
                     if self.dropped.is_power_of_two() {
+                        program::note_failure(&self.lock_file, "to take an event: it is too slow or cannot be started");
                         tracing::warn!(%error, dropped = self.dropped, "cannot queue an event for the event program, which is too slow or cannot be started; see 'lunfs events'");
                     }
                 }

@@ -8,6 +8,7 @@ use std::io::{Read, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 
 use node::runtime::ClusterHandle;
 use parking_lot::Mutex;
@@ -20,12 +21,16 @@ use super::roster;
 const RUN_DIRECTORY: &str = "/run/lunfs";
 /// Limits the read of the saved events. A node never has this many bytes of unwritten events.
 const UNWRITTEN_BYTES_MAX: u64 = 256 << 10;
+/// How long events wait for the name of a node that has just joined.
+const NAMES_WAIT_MAX: Duration = Duration::from_secs(1);
 
 /// The tasks that follow the events of a mount.
 pub(super) struct EventTasks {
     cluster: ClusterHandle,
     pub(super) roster: Arc<roster::RosterKeeper>,
     feed: Arc<Mutex<EventFeed>>,
+    /// See [`program`].
+    pub(super) runner_file: PathBuf,
     /// The file that passes unwritten events to the next daemon.
     unwritten: PathBuf,
     tasks: [AbortHandle; 2],
@@ -45,12 +50,13 @@ impl EventTasks {
             std::fs::remove_file(&unwritten).ok();
         }
         let facts = [("MOUNT", mount.to_string_lossy().into_owned()), ("VOLUME", volume.clone()), ("NODE", name)];
-        let feed = Arc::new(Mutex::new(EventFeed::new(facts.into(), file("notify"))));
+        let runner_file = file("notify");
+        let feed = Arc::new(Mutex::new(EventFeed::new(facts.into(), runner_file.clone())));
         let roster = roster::RosterKeeper::new(cluster.clone());
         let forward_events = forward_events(cluster.clone(), Arc::clone(&roster), Arc::clone(&feed));
         let tasks =
             [runtime.spawn(forward_events).abort_handle(), runtime.spawn(Arc::clone(&roster).run()).abort_handle()];
-        Self { cluster, roster, feed, unwritten, tasks }
+        Self { cluster, roster, feed, runner_file, unwritten, tasks }
     }
 
     /// Writes the last events to the event log, or saves them for the next daemon. Call it when the services have
@@ -72,7 +78,7 @@ impl EventTasks {
             self.roster.note_unmount().await;
         }
         // Waits for a delivery in progress, unless the host's root filesystem hangs.
-        if let Some(mut feed) = self.feed.try_lock_for(std::time::Duration::from_secs(1)) {
+        if let Some(mut feed) = self.feed.try_lock_for(Duration::from_secs(1)) {
             feed.deliver(self.cluster.take_notices());
             feed.close();
         }
@@ -81,6 +87,7 @@ impl EventTasks {
 
 async fn forward_events(cluster: ClusterHandle, roster: Arc<roster::RosterKeeper>, feed: Arc<Mutex<EventFeed>>) {
     loop {
+        cluster.until_members_are_known(NAMES_WAIT_MAX).await;
         roster.wake();
         let source = cluster.clone();
         let feed = Arc::clone(&feed);

@@ -2,22 +2,25 @@
 //! no unmount, and gets the last events of a daemon that has exited.
 //!
 //! No data on a volume selects the program, and it is run only if no user but root can change it.
+//!
+//! The *runner's file* has two purposes: its lock orders the runners of successive daemons, and its content is the last
+//! failure of the program.
 
 use std::collections::BTreeMap;
 use std::fs::File;
-use std::io::{self, BufRead, Read};
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::io::{self, BufRead, Read, Write};
+use std::os::unix::fs::OpenOptionsExt;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
+use control::symptoms::EventProgram;
+use mounts::event_program::runnable;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::{OFlags, fcntl_setfl};
 use rustix::process::{Pid, Signal, kill_process_group};
 use support::proc;
-
-use crate::system::mountinfo;
 
 const PATH: &str = "/etc/lunfs/notify";
 /// The environment variable that overrides [`PATH`].
@@ -46,9 +49,15 @@ pub fn run_for_each_event(lock_file: &Path) -> io::Result<()> {
     let limit = seconds.map_or(TIME_LIMIT, Duration::from_secs);
     for line in io::stdin().lock().lines() {
         let Ok(variables) = serde_json::from_str::<BTreeMap<String, String>>(&line?) else { continue };
-        let Err(error) = trusted_path(&path()).and_then(|program| run(&program, &variables, limit)) else { continue };
+        let mut output = Vec::new();
+        let Err(error) = runnable(&path()).and_then(|it| run(&it, &variables, limit, &mut output)) else { continue };
+        let kind = variables.get("LUNFS_EVENT").map_or("", String::as_str);
+        // The output may contain secrets, so only the log gets it.
+        note_failure(lock_file, &format!("for the event {kind}: {error}"));
+        let output = String::from_utf8_lossy(&output).replace(char::is_control, " ");
+        let output = Some(output.trim()).filter(|output| !output.is_empty());
         let event = variables.get("LUNFS_MESSAGE");
-        tracing::warn!(program = %path().display(), event, %error, "the event program failed");
+        tracing::warn!(program = %path().display(), event, %error, output, "the event program failed");
         if error.kind() == io::ErrorKind::TimedOut && has_daemon_exited() {
             tracing::warn!(
                 "dropping the remaining events of a daemon that has exited, because the event program hangs"
@@ -57,6 +66,26 @@ pub fn run_for_each_event(lock_file: &Path) -> io::Result<()> {
         }
     }
     Ok(())
+}
+
+/// The program of this daemon, with the failure that is recorded in the runner's `file`.
+pub(in crate::daemon) fn state(file: &Path) -> EventProgram {
+    let cause = std::fs::read_to_string(file).ok().filter(|cause| !cause.is_empty());
+    let mut program = EventProgram::default();
+    program.path = path();
+    program.failure = file.metadata().and_then(|it| it.modified()).ok().zip(cause);
+    program
+}
+
+/// Records a failure in the runner's `file`. `cause` completes the sentence "the program has failed".
+pub(super) fn note_failure(file: &Path, cause: &str) {
+    let opened = File::options().write(true).create(true).truncate(true).mode(0o600).open(file);
+    opened.and_then(|mut file| file.write_all(cause.as_bytes())).ok();
+}
+
+/// Removes the failure from the runner's `file`.
+pub(in crate::daemon) fn clear_failure(file: &Path) {
+    File::options().write(true).truncate(true).open(file).ok();
 }
 
 fn shed_daemon_settings() {
@@ -73,28 +102,8 @@ fn has_daemon_exited() -> bool {
     poll(&mut watched, Some(&Timespec::default())).is_ok_and(|count| count > 0)
 }
 
-/// Returns the program's canonical path, if no user but root and no other node can change the program.
-fn trusted_path(path: &Path) -> io::Result<PathBuf> {
-    let program = path.canonicalize()?;
-    if mountinfo::read()?.iter().any(|mount| mount.is_ours() && program.starts_with(&mount.point)) {
-        return Err(io::Error::other("it is on a lunfs volume; copy it to this host"));
-    }
-    for part in program.ancestors().chain(path.parent()) {
-        let metadata = std::fs::metadata(part)?;
-        // In a sticky directory further up, other users cannot replace root's entries.
-        let is_sticky = metadata.is_dir() && metadata.mode() & 0o1000 != 0;
-        let is_protected = is_sticky && Some(part) != path.parent() && Some(part) != program.parent();
-        if metadata.uid() != 0 || metadata.mode() & 0o022 != 0 && !is_protected {
-            let part = part.display();
-            return Err(io::Error::other(format!(
-                "users other than root can change {part}; make root the owner and run chmod go-w"
-            )));
-        }
-    }
-    Ok(program)
-}
-
-fn run(program: &Path, variables: &BTreeMap<String, String>, limit: Duration) -> io::Result<()> {
+/// `output` gets the end of the program's standard error.
+fn run(program: &Path, variables: &BTreeMap<String, String>, limit: Duration, output: &mut Vec<u8>) -> io::Result<()> {
     let (errors, writer) = io::pipe()?;
     fcntl_setfl(&errors, OFlags::NONBLOCK)?;
     let mut child = Command::new(program)
@@ -108,28 +117,25 @@ fn run(program: &Path, variables: &BTreeMap<String, String>, limit: Duration) ->
         .process_group(0)
         .spawn()?;
     let began = Instant::now();
-    let mut output = Vec::new();
     let status = loop {
         let status = child.try_wait()?;
         // WouldBlock ends the read and keeps the bytes.
-        (&errors).take(1 << 16).read_to_end(&mut output).ok();
+        (&errors).take(1 << 16).read_to_end(output).ok();
         output.drain(..output.len().saturating_sub(OUTPUT_BYTES_MAX));
         if status.is_some() || began.elapsed() >= limit {
             break status;
         }
         std::thread::sleep(POLL);
     };
-    let output = String::from_utf8_lossy(&output).replace(char::is_control, " ");
-    let output = if output.trim().is_empty() { String::new() } else { format!(": {}", output.trim()) };
     match status {
         Some(status) if status.success() => Ok(()),
-        Some(status) => Err(io::Error::other(format!("{status}{output}"))),
+        Some(status) => Err(io::Error::other(status.to_string())),
         None => {
             kill_process_group(Pid::from_child(&child), Signal::KILL).ok();
             child.kill().ok();
             // A process that waits for a blocked volume may not die at once.
             std::thread::Builder::new().spawn(move || child.wait())?;
-            Err(io::Error::new(io::ErrorKind::TimedOut, format!("killed after {} s{output}", limit.as_secs())))
+            Err(io::Error::new(io::ErrorKind::TimedOut, format!("killed after {} s", limit.as_secs())))
         }
     }
 }

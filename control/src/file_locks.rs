@@ -1,0 +1,51 @@
+//! The flock(2) and fcntl(2) locks of all nodes. Nodes also send each other their own locks in this form.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use super::client::{Client, ControlError};
+use super::{ExtendedCommand, FileLock};
+
+/// The locks that programs hold or wait for, with the contended files first.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct FileLocks {
+    pub locks: Vec<ProgramLock>,
+    /// By inode, the paths of these files and of those that requests wait for. Invalid UTF-8 is replaced.
+    pub paths: BTreeMap<u64, String>,
+    /// The number of locks that did not fit into the reply.
+    pub left_out: u64,
+    /// The nodes whose locks are missing: they did not reply, have failed, or run a release before 0.4.0.
+    pub unanswered: Vec<String>,
+}
+
+/// A lock and its owner.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct ProgramLock {
+    /// The node on which the process runs.
+    pub node: String,
+    /// The name of the process, if it still exists.
+    pub program: Option<String>,
+    pub lock: FileLock,
+}
+
+impl ProgramLock {
+    #[must_use]
+    pub const fn new(node: String, program: Option<String>, lock: FileLock) -> Self {
+        Self { node, program, lock }
+    }
+}
+
+#[doc(hidden)]
+impl Client {
+    /// The file locks of all nodes, or only those of `inode`. The daemon waits for its peers for at most a second.
+    ///
+    /// # Errors
+    /// As [`Client::call`]. A daemon before release 0.4.0 lacks the command.
+    pub fn file_locks(&self, inode: Option<u64>) -> Result<FileLocks, ControlError> {
+        self.reply_to(ExtendedCommand::FileLocks { inode })
+    }
+}

@@ -1,0 +1,34 @@
+//! The usage of quotas, for the metrics.
+
+use serde::{Deserialize, Serialize};
+
+use super::ExtendedCommand;
+use super::client::{Client, ControlError};
+
+/// The most quotas in a reply.
+pub const QUOTAS_MAX: usize = 500;
+
+/// A quota that has a limit.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct QuotaUsage {
+    /// `user`, `group` or `dir`.
+    pub kind: String,
+    /// As in `lunfs quota report`.
+    pub id: u32,
+    /// As of each node's last update of the quota file.
+    pub used_bytes: u64,
+    pub limit_bytes: u64,
+}
+
+#[doc(hidden)]
+impl Client {
+    /// The fullest quotas.
+    ///
+    /// # Errors
+    /// As [`Client::call`]. A daemon before release 0.4.0 lacks the command.
+    pub fn quotas(&self) -> Result<Vec<QuotaUsage>, ControlError> {
+        self.reply_to(ExtendedCommand::Quotas)
+    }
+}
