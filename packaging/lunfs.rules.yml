@@ -116,7 +116,7 @@ groups:
           severity: warning
         annotations:
           summary: "A request on {{ $labels.instance }} has been waiting for more than a minute"
-          description: "lunfs locks {{ $labels.mountpoint }} --top names the file and the node that holds its glock."
+          description: "lunfs locks {{ $labels.mountpoint }} --top names the file and the node that holds its lock."
 
       - alert: LunfsGlockContention
         expr: rate(lunfs_glock_wait_seconds_total[5m]) > 0.5
@@ -135,3 +135,12 @@ groups:
         annotations:
           summary: "{{ $labels.mountpoint }} has {{ $value | humanizePercentage }} free"
           description: "Delete files, or enlarge the device and run lunfs grow."
+
+      - alert: LunfsQuotaNearlyFull
+        expr: max without (instance) (lunfs_quota_used_bytes / lunfs_quota_limit_bytes) > 0.9
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The quota of {{ $labels.kind }} {{ $labels.id }} is {{ $value | humanizePercentage }} full"
+          description: "lunfs quota {{ $labels.mountpoint }} report gives its name or path. Delete files, or raise it."

@@ -51,18 +51,29 @@ impl<T: Clone + Send + 'static> CachedQuery<T> {
     /// A fresh result; `None` if the query has timed out.
     #[must_use]
     pub fn get(&self) -> Option<T> {
-        let (is_fresh, value) = self.wait()?;
-        is_fresh.then_some(value)
+        self.refresh();
+        self.finish()
     }
 
     /// A fresh result, or the previous one if the query has timed out.
     #[must_use]
     pub fn get_or_last(&self) -> Option<T> {
+        self.refresh();
+        self.finish_or_last()
+    }
+
+    /// As [`Self::get`] after an earlier [`Self::refresh`]. It starts no second query, whose time would add to the wait.
+    pub(crate) fn finish(&self) -> Option<T> {
+        let (is_fresh, value) = self.wait()?;
+        is_fresh.then_some(value)
+    }
+
+    /// The same for [`Self::get_or_last`].
+    pub(crate) fn finish_or_last(&self) -> Option<T> {
         Some(self.wait()?.1)
     }
 
     fn wait(&self) -> Option<(bool, T)> {
-        self.refresh();
         let mut state = self.shared.state.lock();
         let running = state.running_since;
         if let Some(start) = running {

@@ -7,11 +7,13 @@ use std::time::{Duration, Instant, SystemTime};
 
 use control::activity::{Activity, ContendedLock, NodeCounters};
 use control::faults::Faults;
+use control::quotas::QuotaUsage;
 use control::roster::Roster;
-use control::symptoms::Memory;
+use control::symptoms::Symptoms;
 use parking_lot::Mutex;
 
 use crate::cached_query::CachedQuery;
+use crate::metrics::Measurements;
 use crate::rates::{NodeRates, Sample};
 use crate::snapshot::{Event, Snapshot, Source, Space, Status};
 
@@ -24,6 +26,8 @@ const DAEMON_TIMEOUT: Duration = Duration::from_secs(6);
 /// For data that needs a glock or the disk, and changes slowly.
 const SLOW_MAX_AGE: Duration = Duration::from_secs(3);
 const SLOW_TIMEOUT: Duration = Duration::from_millis(500);
+/// The holders of a glock are unknown for longer only if a peer does not reply, which the status reports.
+const CONTENTION_TIMEOUT: Duration = Duration::from_secs(1);
 /// Less than the 2 s that load balancers wait by default.
 const READINESS_TIMEOUT: Duration = Duration::from_secs(1);
 /// Rates are not computed over a longer gap between two readings.
@@ -39,7 +43,8 @@ pub struct Collector {
     events: CachedQuery<Option<Vec<Event>>>,
     faults: CachedQuery<Option<Faults>>,
     roster: CachedQuery<Option<Roster>>,
-    memory: CachedQuery<Option<Memory>>,
+    symptoms: CachedQuery<Option<Symptoms>>,
+    quotas: CachedQuery<Option<Vec<QuotaUsage>>>,
     readiness: CachedQuery<Result<BTreeMap<String, bool>, String>>,
     history: Mutex<VecDeque<Sample>>,
 }
@@ -52,8 +57,8 @@ impl Collector {
     pub fn start(source: impl Source) -> io::Result<Arc<Self>> {
         let mount_point = source.mount_point();
         let source = Arc::new(source);
-        let [status, space, activity, contention, events, faults, roster, memory, readiness] =
-            [(); 9].map(|()| Arc::clone(&source));
+        let [status, space, activity, contention, events, faults, roster, symptoms, quotas, readiness] =
+            [(); 10].map(|()| Arc::clone(&source));
         let previous = Mutex::new((Instant::now(), Vec::<NodeCounters>::new()));
         let collector = Arc::new(Self {
             mount_point,
@@ -62,7 +67,7 @@ impl Collector {
             activity: CachedQuery::new(MAX_AGE, DAEMON_TIMEOUT, move || {
                 activity.activity().map(|now| (Instant::now(), now))
             }),
-            contention: CachedQuery::new(MAX_AGE, DAEMON_TIMEOUT, move || {
+            contention: CachedQuery::new(MAX_AGE, CONTENTION_TIMEOUT, move || {
                 let now = contention.contention()?;
                 let mut previous = previous.lock();
                 let elapsed = previous.0.elapsed();
@@ -73,7 +78,8 @@ impl Collector {
             events: CachedQuery::new(SLOW_MAX_AGE, SLOW_TIMEOUT, move || events.events()),
             faults: CachedQuery::new(MAX_AGE, DAEMON_TIMEOUT, move || faults.faults()),
             roster: CachedQuery::new(MAX_AGE, DAEMON_TIMEOUT, move || roster.roster()),
-            memory: CachedQuery::new(MAX_AGE, DAEMON_TIMEOUT, move || memory.memory()),
+            symptoms: CachedQuery::new(MAX_AGE, DAEMON_TIMEOUT, move || symptoms.symptoms()),
+            quotas: CachedQuery::new(SLOW_MAX_AGE, SLOW_TIMEOUT, move || quotas.quotas()),
             readiness: CachedQuery::new(Duration::ZERO, READINESS_TIMEOUT, move || readiness.readiness()),
             history: Mutex::default(),
         });
@@ -118,20 +124,22 @@ impl Collector {
     pub(crate) fn with_records<T>(&self, query: fn(&Self) -> T) -> (T, Option<Faults>, Option<Roster>) {
         self.faults.refresh();
         self.roster.refresh();
-        (query(self), self.faults.get().flatten(), self.roster.get().flatten())
+        (query(self), self.faults.finish().flatten(), self.roster.finish().flatten())
     }
 
     /// The data behind `/metrics`.
-    pub(crate) fn measurements(&self) -> (Status, Option<Space>, Option<Activity>, Option<Memory>) {
-        self.memory.refresh();
+    pub(crate) fn measurements(&self) -> Measurements {
+        self.symptoms.refresh();
+        self.quotas.refresh();
         self.space.refresh();
         self.activity.refresh();
-        (
-            self.status(),
-            self.space.get_or_last().flatten(),
-            self.activity.get().flatten().map(|(_, now)| now),
-            self.memory.get().flatten(),
-        )
+        Measurements {
+            status: self.status(),
+            space: self.space.finish_or_last().flatten(),
+            activity: self.activity.finish().flatten().map(|(_, now)| now),
+            symptoms: self.symptoms.finish().flatten(),
+            quotas: self.quotas.finish_or_last().flatten(),
+        }
     }
 
     /// The data behind the status page and the terminal view.
@@ -141,9 +149,9 @@ impl Collector {
         self.contention.refresh();
         self.events.refresh();
         let status = self.status();
-        let (locks, node_rates) = self.contention.get().flatten().unwrap_or_default();
-        let space = self.space.get_or_last().flatten();
-        let events = self.events.get_or_last().flatten();
+        let (locks, node_rates) = self.contention.finish_or_last().flatten().unwrap_or_default();
+        let space = self.space.finish_or_last().flatten();
+        let events = self.events.finish_or_last().flatten();
         Snapshot {
             mount_point: self.mount_point.clone(),
             status,

@@ -18,6 +18,7 @@ mod faults;
 pub mod http;
 mod metrics;
 mod rates;
+mod remedy;
 mod snapshot;
 #[cfg(test)]
 mod test_source;
@@ -29,4 +30,6 @@ pub use compat::*;
 #[doc(hidden)]
 pub use faults::FaultRow;
 pub use rates::{NodeRates, Sample};
+#[doc(hidden)]
+pub use remedy::Part;
 pub use snapshot::{Event, FenceMethod, Health, Node, Service, Snapshot, Source, Space, Status};

@@ -5,8 +5,9 @@ use std::fmt;
 
 use control::activity::{Activity, DiskIo, LATENCY_BOUNDS_US};
 use control::faults::{Faults, Report};
+use control::quotas::QuotaUsage;
 use control::roster::Roster;
-use control::symptoms::Memory;
+use control::symptoms::{Memory, Symptoms};
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, NoLabelSet, prometheus_text};
 use prometheus_client::metrics::MetricType::{self, Counter, Gauge, Histogram};
@@ -22,25 +23,32 @@ const SERVICE_EVENT_KINDS: [&str; 6] = ["started", "moved", "stopped", "failed",
 /// Renders the metrics in the Prometheus text format.
 pub(crate) fn render(
     mount_point: &str,
-    (status, space, activity, memory): (Status, Option<Space>, Option<Activity>, Option<Memory>),
+    measurements: Measurements,
     faults: Option<Faults>,
     roster: Option<Roster>,
 ) -> String {
     let labels = [("mountpoint".into(), mount_point.to_owned().into())];
     let mut registry = Registry::with_prefix_and_labels("lunfs", labels.into_iter());
-    registry.register_collector(Box::new(Metrics { status, space, activity, memory, faults, roster }));
+    registry.register_collector(Box::new(Metrics { measurements, faults, roster }));
     let mut text = String::new();
     // Writing to a string cannot fail.
     prometheus_text::encode(&mut text, &registry).ok();
     text
 }
 
+/// The replies of a daemon. Each is `None` if the daemon has not given it.
+#[derive(Debug)]
+pub(crate) struct Measurements {
+    pub(crate) status: Status,
+    pub(crate) space: Option<Space>,
+    pub(crate) activity: Option<Activity>,
+    pub(crate) symptoms: Option<Symptoms>,
+    pub(crate) quotas: Option<Vec<QuotaUsage>>,
+}
+
 #[derive(Debug)]
 struct Metrics {
-    status: Status,
-    space: Option<Space>,
-    activity: Option<Activity>,
-    memory: Option<Memory>,
+    measurements: Measurements,
     faults: Option<Faults>,
     roster: Option<Roster>,
 }
@@ -84,6 +92,23 @@ impl Writer<'_> {
             "The number beyond which unused inodes are evicted.",
             memory.inodes_max as f64,
         )
+    }
+
+    fn symptoms(&mut self, symptoms: &Symptoms) -> fmt::Result {
+        symptoms.memory.map_or(Ok(()), |memory| self.memory(memory))?;
+        let help = "When any node last completed a scrub; 0 if none has.";
+        let time_s = symptoms.last_scrub.as_ref().map_or(0, |scrub| scrub.time_s);
+        self.single(Gauge, "last_scrub_timestamp_seconds", help, time_s as f64)
+    }
+
+    fn quotas(&mut self, quotas: &[QuotaUsage]) -> fmt::Result {
+        let ids: Vec<String> = quotas.iter().map(|quota| quota.id.to_string()).collect();
+        let mut by_quota = |name, help, of: fn(&QuotaUsage) -> u64| {
+            let series = quotas.iter().zip(&ids).map(|(quota, id)| ([quota.kind.as_str(), id], of(quota) as f64));
+            self.family((Gauge, name, help), ["kind", "id"], series)
+        };
+        by_quota("quota_used_bytes", "The usage of each of the fullest quotas.", |quota| quota.used_bytes)?;
+        by_quota("quota_limit_bytes", "The limit of each of the fullest quotas.", |quota| quota.limit_bytes)
     }
 
     fn status(&mut self, status: &Status) -> fmt::Result {
@@ -230,12 +255,14 @@ impl Writer<'_> {
 impl Collector for Metrics {
     fn encode(&self, encoder: DescriptorEncoder<'_>) -> fmt::Result {
         let mut writer = Writer(encoder);
-        writer.status(&self.status)?;
-        self.memory.map_or(Ok(()), |memory| writer.memory(memory))?;
-        self.roster.iter().try_for_each(|roster| writer.roster(&self.status, roster))?;
+        let Measurements { status, space, activity, symptoms, quotas } = &self.measurements;
+        writer.status(status)?;
+        symptoms.iter().try_for_each(|symptoms| writer.symptoms(symptoms))?;
+        self.roster.iter().try_for_each(|roster| writer.roster(status, roster))?;
         self.faults.iter().try_for_each(|faults| writer.faults(faults))?;
-        self.space.iter().try_for_each(|space| writer.space(space))?;
-        self.activity.iter().try_for_each(|activity| writer.activity(activity))
+        space.iter().try_for_each(|space| writer.space(space))?;
+        quotas.iter().try_for_each(|quotas| writer.quotas(quotas))?;
+        activity.iter().try_for_each(|activity| writer.activity(activity))
     }
 }
 
@@ -247,12 +274,16 @@ mod tests {
 
     fn text(mount_point: &str) -> String {
         let source = TestSource::default();
-        render(
-            mount_point,
-            (source.status(), source.space(), source.activity(), Some(Memory::default())),
-            Some(Faults::default()),
-            Some(Roster::default()),
-        )
+        let mut symptoms = Symptoms::default();
+        symptoms.memory = Some(Memory::default());
+        let measurements = Measurements {
+            status: source.status(),
+            space: source.space(),
+            activity: source.activity(),
+            symptoms: Some(symptoms),
+            quotas: Some(vec![QuotaUsage::default()]),
+        };
+        render(mount_point, measurements, Some(Faults::default()), Some(Roster::default()))
     }
 
     #[test]

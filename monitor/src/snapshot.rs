@@ -33,6 +33,18 @@ pub trait Source: Send + Sync + 'static {
     fn memory(&self) -> Option<control::symptoms::Memory> {
         None
     }
+    /// The memory use and the latest scrub.
+    #[doc(hidden)]
+    fn symptoms(&self) -> Option<control::symptoms::Symptoms> {
+        let mut symptoms = control::symptoms::Symptoms::default();
+        symptoms.memory = Some(self.memory()?);
+        Some(symptoms)
+    }
+    /// The fullest quotas.
+    #[doc(hidden)]
+    fn quotas(&self) -> Option<Vec<control::quotas::QuotaUsage>> {
+        None
+    }
     /// The versions, the offline nodes and the counters of service events.
     #[doc(hidden)]
     fn roster(&self) -> Option<Roster> {
@@ -227,6 +239,12 @@ impl Snapshot {
         self.paths_hidden = true;
         for lock in &mut self.locks {
             lock.path = None;
+        }
+        // A command names its user, and its arguments can be paths.
+        for event in &mut self.events {
+            if let Some(arguments) = cluster::area::ring::Event::command_arguments(&event.text) {
+                event.text = format!("an operator ran: lunfs {} …", arguments.split(' ').next().unwrap_or_default());
+            }
         }
     }
 }

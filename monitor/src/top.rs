@@ -55,7 +55,7 @@ fn local_activity(now: &Sample) -> String {
         operations.iter().map(|(name, rate)| format!("{} {rate:.0}", name.to_lowercase())).collect();
     let latency = |mean: Option<f64>| mean.map_or_else(|| "-".to_owned(), duration);
     format!(
-        "\nThis node: {:.0} requests/s, mean {}; disk {}; {:.0} glock requests/s\n{}",
+        "\nThis node: {:.0} requests/s, mean {}; disk {}; {:.0} lock requests/s\n{}",
         now.requests,
         latency(now.request_seconds),
         latency(now.disk_seconds),
@@ -101,8 +101,8 @@ fn node_table(snapshot: &Snapshot, width: usize) -> Table<'_> {
         ("READ/s", Length(10)),
         ("WRITE/s", Length(10)),
         ("FLUSH/s", Length(8)),
-        ("GLOCK WAIT", Length(10)),
-        ("DEMOTE/s", Length(8)),
+        ("LOCK WAIT", Length(10)),
+        ("ASKED/s", Length(8)),
     ];
     table(columns, rows)
 }
@@ -125,7 +125,7 @@ fn lock_table(snapshot: &Snapshot, width: usize) -> Table<'_> {
         ("CONTENDED", Fill(1)),
         ("HELD BY", length(holder_width)),
         ("WAITING", length(waiter_width)),
-        ("DEMOTE/s", Length(8)),
+        ("ASKED/s", Length(8)),
     ];
     table(columns, rows)
 }
@@ -153,7 +153,7 @@ pub fn subject(lock: &ContendedLock) -> String {
 #[must_use]
 pub fn holders(lock: &ContendedLock) -> String {
     list(lock.holders.iter().map(|holder| match &holder.mode {
-        Some(mode) => format!("{} ({mode})", holder.node),
+        Some(mode) => format!("{} ({})", holder.node, if mode == "EX" { "write" } else { "read" }),
         None => holder.node.clone(),
     }))
 }

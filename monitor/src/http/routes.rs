@@ -13,6 +13,7 @@ use super::client::Client;
 use crate::collector::Collector;
 use crate::faults::FaultRow;
 use crate::metrics;
+use crate::remedy::Part;
 use crate::snapshot::{Health, Snapshot};
 
 const TEXT: &str = "text/plain; charset=utf-8";
@@ -26,6 +27,8 @@ const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; c
 struct Page {
     #[serde(flatten)]
     snapshot: Snapshot,
+    /// The problems of the status, with their commands set apart.
+    remedies: Vec<Vec<Part>>,
     faults: Vec<FaultRow>,
     roster: Roster,
 }
@@ -59,7 +62,7 @@ impl Routes {
             "/page.js" => response(ok, "text/javascript; charset=utf-8", include_str!("../page/page.js")),
             "/metrics" => {
                 let (measurements, faults, roster) = collector.with_records(Collector::measurements);
-                let roster = roster.map(|roster| measurements.0.reconcile(roster));
+                let roster = roster.map(|roster| measurements.status.reconcile(roster));
                 response(
                     ok,
                     metrics::CONTENT_TYPE,
@@ -81,7 +84,8 @@ impl Routes {
                     snapshot.hide_paths();
                     faults.hide_names();
                 }
-                match serde_json::to_string(&Page { snapshot, faults: FaultRow::all(&faults), roster }) {
+                let remedies = snapshot.status.problems.iter().map(|problem| Part::all(problem)).collect();
+                match serde_json::to_string(&Page { snapshot, remedies, faults: FaultRow::all(&faults), roster }) {
                     Ok(json) => response(ok, "application/json", json),
                     Err(error) => response(StatusCode::INTERNAL_SERVER_ERROR, TEXT, format!("{error}\n")),
                 }

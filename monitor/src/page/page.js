@@ -71,11 +71,22 @@ function table(titles, rows, ifEmpty) {
   return element("table", "", head, element("tbody", "", ...rows.map((row) => element("tr", "", ...row.map(cell)))));
 }
 
+// The clipboard API needs HTTPS or localhost, and the page is usually served by neither.
+function copyCommand({ target: button }) {
+  if (!button.matches(".command button")) return;
+  getSelection().selectAllChildren(button.previousSibling);
+  document.execCommand("copy");
+}
+
+const problemPart = ({ prose, command }) =>
+  prose ?? element("div", "command", element("code", "", command), element("button", "", "Copy"));
+
+// Each problem is a list of parts.
 function showHealth(state, summary, problems) {
   byId("health").className = tone(state);
   fill("state", state);
   fill("summary", summary);
-  fill("problems", ...problems.map((problem) => element("li", "", problem)));
+  fill("problems", ...problems.map((parts) => element("li", "", ...parts.map(problemPart))));
   document.title = `${state.toUpperCase()} · lunfs ${byId("mount").textContent}`;
 }
 
@@ -106,7 +117,7 @@ function showNodes(nodes, nodeRates, roster, faults) {
     "", "", "", "",
   ]]);
   const rows = [...present, ...offline].sort(([a], [b]) => a.localeCompare(b, "en", { numeric: true })).map(([, row]) => row);
-  const titles = ["Node", "State", "Version", "Last seen", "Read", "Write", "Glock wait", "Addresses"];
+  const titles = ["Node", "State", "Version", "Last seen", "Read", "Write", "Lock wait", "Addresses"];
   fill("nodes", table(titles, rows, "No membership information."));
 }
 
@@ -141,13 +152,13 @@ function showGraphs(history) {
     graph("Throughput", history, byteRate, [["read", "read_bytes"], ["write", "written_bytes"]]),
     graph("Mean latency", history, duration, [["request", "request_seconds"], ["disk", "disk_seconds"]]),
     graph("Operations", history, rate, [["requests", "requests"], ["flushes", "flushes"]]),
-    graph("Glocks", history, rate, [["requests", "lock_requests"], ["demotes", "demote_requests"]]),
+    graph("Lock requests", history, rate, [["own", "lock_requests"], ["of peers", "demote_requests"]]),
   );
 }
 
 function showLocks(locks, pathsHidden) {
   const subject = ({ path, kind, number }) => (path ? path + (kind === "inode" ? "" : ` (${kind})`) : `${kind} ${number}`);
-  const holder = ({ node, mode }) => (mode ? `${node} (${mode})` : node);
+  const holder = ({ node, mode }) => (mode ? `${node} (${mode === "EX" ? "write" : "read"})` : node);
   const waiter = ({ node, share, waiting_ms: ms }) =>
     `${node} ${percent(share)}${ms >= 100 ? ` (for ${duration(ms / 1000)})` : ""}`;
   const rows = locks.slice(0, 8).map((lock) => [
@@ -156,7 +167,7 @@ function showLocks(locks, pathsHidden) {
     lock.waiters.map(waiter).join(", ") || "–",
     keep(rate(lock.demote_rate)),
   ]);
-  fill("locks", table(["File", "Held by", "Time spent waiting", "Demotes here"], rows, "No contention."));
+  fill("locks", table(["File", "Held by", "Time spent waiting", "Asked for by peers"], rows, "No contention."));
   byId("hidden").hidden = !pathsHidden;
 }
 
@@ -185,9 +196,9 @@ function show(snapshot) {
   const { status, space } = snapshot;
   const local = status.nodes.find((node) => node.local);
   fill("mount", snapshot.mount_point);
-  const origin = [space?.label && `volume ${space.label}`, local && `seen from ${local.name}`, status.epoch && `epoch ${status.epoch}`];
+  const origin = [space?.label && `volume ${space.label}`, local && `seen from ${local.name}`];
   fill("origin", origin.filter(Boolean).join(" · "));
-  showHealth(status.health, status.summary, status.problems);
+  showHealth(status.health, status.summary, snapshot.remedies);
   showFaults(snapshot.faults, snapshot.paths_hidden);
   showNodes(status.nodes, snapshot.node_rates, snapshot.roster, snapshot.faults);
   showGraphs(snapshot.history);
@@ -195,7 +206,8 @@ function show(snapshot) {
   showSpace(space);
   const services = status.services.map((it) => [it.name, badge(it.state), it.node ?? "–", it.addresses.join(", ")]);
   fill("services", table(["Service", "State", "Owner", "Addresses"], services, "No services."));
-  const methods = status.fencing.map((it) => [keep(it.method), badge(it.problem ? "unavailable" : "available"), it.problem ?? ""]);
+  // A kill on the same host fences no other machine, so it would only mislead here.
+  const methods = status.fencing.filter((it) => it.method !== "same host").map((it) => [keep(it.method), badge(it.problem ? "unavailable" : "available"), it.problem ?? ""]);
   fill("fencing", table(["Method", "State", "Reason"], methods, "No fencing information."));
   showEvents(snapshot.events);
 }
@@ -210,7 +222,7 @@ async function poll() {
   const main = document.querySelector("main");
   const slow = setTimeout(() => {
     main.className = "stale";
-    byId("summary").append(" (out of date: waiting for this node to reply)");
+    showHealth("unknown", "the data below is out of date, because the status has not arrived yet", []);
   }, SLOW_MS);
   try {
     const response = await fetch("status.json", { headers: headers(), signal: AbortSignal.timeout(TIMEOUT_MS) });
@@ -219,13 +231,13 @@ async function poll() {
     main.className = "";
   } catch (error) {
     main.className = "stale";
-    showHealth("offline", "this node does not reply", [
-      `The data below is out of date (${error.message}). The volume may be unmounted, or the node may be down. ` +
-        "Open the page of another node.",
-    ]);
+    const prose = `The data below is out of date (${error.message}). The volume may be unmounted, or the node may be ` +
+      "down. Open the page of another node.";
+    showHealth("offline", "this node does not reply", [[{ prose }]]);
   }
   clearTimeout(slow);
   setTimeout(poll, POLL_MS);
 }
 
+byId("problems").addEventListener("click", copyCommand);
 poll();

@@ -6,7 +6,9 @@ use std::path::{Path, PathBuf};
 use anyhow::{anyhow, bail};
 use fuse_mount::control::activity::{Activity, Contention};
 use fuse_mount::control::faults::Faults;
+use fuse_mount::control::quotas::QuotaUsage;
 use fuse_mount::control::roster::Roster;
+use fuse_mount::control::symptoms::Symptoms;
 use fuse_mount::mount::{mountinfo, target};
 use inspect::health::{faults, view};
 use monitor::{Event, Source, Space, Status};
@@ -68,8 +70,12 @@ impl Source for MountSource {
         faults::of_daemon(&Daemon::at(&self.0)?)
     }
 
-    fn memory(&self) -> Option<fuse_mount::control::symptoms::Memory> {
-        Daemon::at(&self.0)?.symptoms().ok()?.memory
+    fn symptoms(&self) -> Option<Symptoms> {
+        Daemon::at(&self.0)?.symptoms().ok()
+    }
+
+    fn quotas(&self) -> Option<Vec<QuotaUsage>> {
+        Daemon::at(&self.0)?.quotas().ok()
     }
 
     fn roster(&self) -> Option<Roster> {
