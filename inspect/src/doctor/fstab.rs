@@ -1,11 +1,11 @@
-//! Checks that the volume's fstab lines make systemd wait for the network and for a slow takeover.
+//! Checks that the volume's fstab lines can mount it, and make systemd wait for the network and for a slow takeover.
 
 use std::path::Path;
 
 use mounts::client::ResolvedSpec;
 use mounts::fstab::{self, Line};
 
-use super::Finding;
+use super::{Finding, OptionParser};
 use crate::text::escape;
 
 const CHECK: &str = "fstab";
@@ -26,22 +26,38 @@ const UNITS: [(&[&str], f64); 9] = [
 ];
 
 /// Finds nothing if fstab does not list `device`.
-pub(super) fn check(device: &Path) -> Vec<Finding> {
-    let Ok(lines) = fstab::lines() else { return vec![Finding::skipped(CHECK, "findmnt cannot be run.")] };
-    let is_ours = |line: &&Line| match ResolvedSpec::find(Path::new(&line.source)) {
+pub(super) fn check(device: &Path, parser: OptionParser) -> Vec<Finding> {
+    let Ok(lines) = fstab::all_lines() else { return vec![Finding::skipped(CHECK, "findmnt cannot be run.")] };
+    // The source of any other line may be on a server that does not respond.
+    let may_be_volume =
+        |line: &&Line| line.is_ours() || line.disk().is_some() || ["gfs2", "auto"].contains(&&*line.kind);
+    let names_device = |line: &&Line| match ResolvedSpec::find(Path::new(&line.source)) {
         Ok(ResolvedSpec::Mounted(daemon)) => daemon.device() == device,
         Ok(ResolvedSpec::Device(path)) => path == device,
         Err(_) => false,
     };
-    lines.iter().filter(is_ours).flat_map(|line| check_line(line, fstab::has_generator())).collect()
+    let lines = lines.iter().filter(may_be_volume).filter(names_device);
+    lines.flat_map(|line| check_line(line, fstab::has_generator(), parser)).collect()
 }
 
-fn check_line(line: &Line, has_generator: bool) -> Vec<Finding> {
+fn check_line(line: &Line, has_generator: bool, parser: OptionParser) -> Vec<Finding> {
     let target = escape(line.target.as_bytes());
-    if line.is_single() {
-        return vec![Finding::ok(CHECK, format!("{target} is mounted in single-node mode, and waits for no peer."))];
+    let correct = "Correct the line, and run: systemctl daemon-reload";
+    if !line.is_ours() {
+        let kind = escape(line.kind.as_bytes());
+        let detail = format!("The line of {target} has the type {kind}, so the boot does not mount it with lunfs.");
+        return vec![Finding::warning(CHECK, detail, "Change the type to lunfs, and run: systemctl daemon-reload")];
     }
-    let mut findings = Vec::new();
+    let describe =
+        |verdict: &str, text: String| format!("The line of {target} {verdict}: {}.", escape(text.as_bytes()));
+    let mut findings = match parser(&line.options) {
+        Ok(risk) => Vec::from_iter(risk.map(|risk| Finding::warning(CHECK, describe("has a risk", risk), correct))),
+        Err(refusal) => return vec![Finding::problem(CHECK, describe("cannot mount", refusal), correct)],
+    };
+    if line.is_single() {
+        findings.push(Finding::ok(CHECK, format!("{target} is mounted in single-node mode, and waits for no peer.")));
+        return findings;
+    }
     if !line.has("_netdev") {
         let detail = format!("The line of {target} lacks _netdev, so the boot may mount it before the network is up.");
         findings.push(Finding::warning(CHECK, detail, "Add _netdev to its options, and run: systemctl daemon-reload"));
@@ -95,7 +111,8 @@ mod tests {
     fn verdict_of(options: &str, has_generator: bool) -> Verdict {
         let mut line = Line::default();
         line.options = options.to_owned();
-        check_line(&line, has_generator)[0].verdict
+        line.kind = "lunfs".to_owned();
+        check_line(&line, has_generator, |_| Ok(None))[0].verdict
     }
 
     #[test]

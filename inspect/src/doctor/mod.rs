@@ -18,7 +18,9 @@ use block::device::BlockDevice;
 use cluster::area::Area;
 use control::faults::Faults;
 use mounts::client::Daemon;
+use support::shell;
 
+use crate::health::symptoms;
 use crate::presence::{self, Node};
 use crate::text::escape;
 use crate::volume::Volume;
@@ -87,17 +89,35 @@ fn text(path: &Path) -> String {
 
 /// Checks the volume on the device `path`, which `daemon` serves if it is mounted on this host.
 pub fn examine(path: &Path, daemon: Option<&Daemon>) -> anyhow::Result<Vec<Finding>> {
+    examine_with(path, daemon, |_| Ok(None))
+}
+
+/// Judges the options of an fstab line as a mount would. Returns its warning, or its refusal as the error.
+#[doc(hidden)]
+pub type OptionParser = fn(&str) -> Result<Option<String>, String>;
+
+/// As [`examine`], and checks the options in fstab with `parser`.
+#[doc(hidden)]
+pub fn examine_with(path: &Path, daemon: Option<&Daemon>, parser: OptionParser) -> anyhow::Result<Vec<Finding>> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let examined = examine_cluster(device::open(path)?, path, daemon);
     let mut findings = runtime.block_on(examined).with_context(|| text(path))?;
-    findings.extend(fstab::check(path));
+    findings.extend(fstab::check(path, parser));
     findings.extend(kernel::check(daemon));
-    if let Some((daemon, symptoms)) = daemon.and_then(|daemon| Some((daemon, daemon.symptoms().ok()?))) {
-        let place = escape(daemon.mounted_on().as_os_str().as_encoded_bytes());
-        let found = crate::health::symptoms::describe(&symptoms, &place, false);
-        findings.extend(found.into_iter().map(|it| Finding::problem("programs", it.detail, it.remedy)));
+    if let Some((daemon, found)) = daemon.and_then(|daemon| Some((daemon, daemon.symptoms().ok()?))) {
+        let place = shell::word(daemon.mounted_on());
+        let affected = symptoms::describe(&found, &place, false).into_iter().map(|it| ("programs", it));
+        let all = affected.chain(symptoms::risks(&found, &place));
+        findings.extend(all.map(|(check, it)| Finding::problem(check, it.detail, it.remedy)));
     }
     Ok(findings)
+}
+
+/// The checks that need no volume.
+#[doc(hidden)]
+#[must_use]
+pub fn examine_host() -> Vec<Finding> {
+    kernel::check(None)
 }
 
 async fn examine_cluster(

@@ -96,7 +96,7 @@ fn lost(report: &Report, loss: &Loss, place: &str) -> Description {
         remedy: format!(
             "Stop the processes to restart ({processes}), shells too, and start the programs again. To end the \
              refusal while they run, at the risk that they corrupt their data, run{there}: lunfs clear {}",
-            if report.is_local { place } else { &report.mounted_on }
+            if report.is_local { place.to_owned() } else { support::shell::word(report.mounted_on.as_ref()) }
         ),
         is_urgent: true,
     }

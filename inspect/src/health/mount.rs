@@ -10,6 +10,7 @@ use control::{ExtendedCommand, NodeState, NodeStatus, Nodes};
 use mounts::client::Daemon;
 use mounts::mountinfo::Mount;
 use serde_json::Value;
+use support::shell;
 
 use super::services::Services;
 use super::{Health, Problem, add_faults, faults, roster, symptoms};
@@ -33,18 +34,26 @@ pub fn ask(daemon: &Daemon) -> Result<Replies, String> {
     if let Ok(Value::String(cause)) = daemon.call_extended(ExtendedCommand::Failure) {
         return Err(escape(cause.as_bytes()));
     }
-    // This request never waits for another node. Its error is stored in `report` and not returned, so that a daemon
-    // which does not reply does not hide the status of other mounts.
-    let (report, mut roster) = match roster::nodes_of(daemon) {
+    // Each request may wait for the same failed peer or disk, so they run concurrently.
+    let (nodes, mut services, faults, symptoms) = std::thread::scope(|scope| {
+        let services = scope.spawn(|| Services::of(daemon));
+        let faults = scope.spawn(|| faults::of_daemon(daemon));
+        let symptoms = scope.spawn(|| daemon.symptoms().unwrap_or_default());
+        let nodes = roster::nodes_of(daemon);
+        let services = services.join().unwrap_or_default();
+        (nodes, services, faults.join().unwrap_or_default(), symptoms.join().unwrap_or_default())
+    });
+    // The error is stored in `report` and not returned, so that a daemon which does not reply does not hide the status
+    // of other mounts.
+    let (report, mut roster) = match nodes {
         Ok((nodes, roster)) => (Ok(nodes), roster),
         Err(error) => (Err(format!("{:#}", anyhow::Error::from(error))), Roster::default()),
     };
     // An older daemon does not report on fencing.
     let fencing = daemon.fencing().unwrap_or_default();
-    let mut services = Services::of(daemon);
     roster.standby = services.standby();
-    let faults = report.as_ref().ok().and_then(|_| faults::of_daemon(daemon));
-    services.symptoms = report.as_ref().ok().and_then(|_| daemon.symptoms().ok()).unwrap_or_default();
+    services.symptoms = symptoms;
+    let faults = faults.filter(|_| report.is_ok());
     Ok(Replies { report, services, fencing, faults, roster })
 }
 
@@ -66,8 +75,9 @@ pub fn assess(place: &str, device: &Path, replies: &Replies) -> (Vec<Problem>, S
     problems.extend(services.problems(place));
     problems.extend(roster::problems(roster, place));
     if let Some(faults) = faults {
-        add_faults(&mut problems, faults, place, &escape(device.as_os_str().as_encoded_bytes()));
+        add_faults(&mut problems, faults, place, &shell::word(device));
     }
+    problems.extend(symptoms::risks(&services.symptoms, place).into_iter().map(|(_, risk)| risk.into()));
     problems.extend(fencing.problems.iter().map(|detail| Problem {
         health: Health::Degraded,
         summary: "fencing is incomplete".to_owned(),
@@ -161,7 +171,7 @@ fn problems(nodes: &Nodes, place: &str) -> Vec<Problem> {
         problems.push(Problem {
             health: Health::Frozen,
             summary: format!("node {by} ran lunfs freeze"),
-            detail: format!("The volume is frozen by {by}, so writes are blocked. Run lunfs thaw on {by}."),
+            detail: format!("The volume is frozen by {by}, so writes are blocked. On {by}, run: lunfs thaw {place}"),
         });
     }
     problems.extend(nodes.nodes.iter().filter_map(|node| node_problem(node, nodes, place)));

@@ -1,6 +1,6 @@
 //! The state and the problems of services.
 
-use control::symptoms::{Memory, Symptoms};
+use control::symptoms::{LastScrub, Memory, Symptoms};
 use mounts::client::{ControlError, Daemon};
 use rustix::io::Errno;
 use service::admin::{Failure, Item, Overview, Report};
@@ -27,6 +27,13 @@ impl Services {
         self.symptoms.memory
     }
 
+    /// The latest scrub that any node has completed.
+    #[doc(hidden)]
+    #[must_use]
+    pub const fn last_scrub(&self) -> Option<&LastScrub> {
+        self.symptoms.last_scrub.as_ref()
+    }
+
     /// Queries the services of `daemon`. Only invalid definitions count as an error. After any other error, the daemon
     /// has no services, or the status of the nodes explains it.
     pub(crate) fn of(daemon: &Daemon) -> Self {
@@ -40,9 +47,10 @@ impl Services {
     }
 
     /// Removes the output of failed commands, which may contain secrets.
-    pub(crate) fn redact(&mut self) {
-        let items = self.overview.services.iter_mut();
-        for failure in items.flat_map(|item| &mut item.report.failures) {
+    #[doc(hidden)]
+    pub fn redact(&mut self) {
+        let reports = self.overview.services.iter_mut().map(|item| &mut item.report);
+        for failure in reports.flat_map(|report| report.failures.iter_mut().chain(&mut report.last_failure)) {
             failure.detail = None;
         }
     }

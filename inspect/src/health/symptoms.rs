@@ -1,7 +1,8 @@
-//! Describes the problems that affect programs although every node is a healthy member.
+//! Describes the problems of one node although every node is a healthy member.
 
 use control::symptoms::Symptoms;
 use monitor::Health;
+use mounts::event_program::{self, Problem};
 
 use super::faults::Description;
 use crate::text::escape;
@@ -57,6 +58,42 @@ pub(crate) fn describe(symptoms: &Symptoms, place: &str, is_blocked: bool) -> Ve
     if symptoms.run_free_bytes.is_some_and(|free| free < RUN_FULL_BYTES) {
         let detail = "/run is full on this node, so services and new mounts may fail to start here.";
         add("/run is full", detail.to_owned(), "Find the cause with: du -xh /run".to_owned());
+    }
+    all
+}
+
+/// The problems that affect nothing until something else fails, each with the name of its check in `lunfs doctor`.
+pub(crate) fn risks(symptoms: &Symptoms, place: &str) -> Vec<(&'static str, Description)> {
+    let describe = |summary: &str, detail: String, remedy: String| Description {
+        health: Health::Degraded,
+        summary: summary.to_owned(),
+        detail,
+        remedy,
+        is_urgent: false,
+    };
+    let mut all = Vec::new();
+    if let Some(program) = &symptoms.event_program
+        && let Some(problem) = event_program::problem(program)
+    {
+        let (state, remedy) = match problem {
+            Problem::CannotRun(error) => (format!("cannot run: {error}"), "Correct or remove it.".to_owned()),
+            Problem::HasFailed(cause) => (
+                format!("has failed {cause}"),
+                format!(
+                    "Its output is in the log (journalctl -t lunfs). It must exit with 0 also for events that it \
+                     ignores. This report ends when you change the program, or run: lunfs clear {place}"
+                ),
+            ),
+            _ => ("fails".to_owned(), "See the log (journalctl -t lunfs).".to_owned()),
+        };
+        let [path, state] = [program.path.as_os_str().as_encoded_bytes(), state.as_bytes()].map(escape);
+        let detail = format!("The event program {path} {state}. Alerts of this node are lost.");
+        all.push(("events", describe("the event program fails", detail, remedy)));
+    }
+    if symptoms.lacks_guardian {
+        let detail = "This mount has no guardian process, so programs get errors if its daemon fails.".to_owned();
+        let remedy = "The log gives the cause (journalctl -t lunfs). Remove it, and mount the volume again.".to_owned();
+        all.push(("guardian", describe("the mount would not outlive its daemon", detail, remedy)));
     }
     all
 }

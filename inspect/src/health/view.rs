@@ -7,6 +7,7 @@ use control::{Fencing, NodeStatus};
 use monitor::{FenceMethod, Health, Node, Status};
 use mounts::client::Daemon;
 use mounts::mountinfo;
+use support::shell;
 
 use super::mount::{ask, assess, failure, no_daemon, state_words};
 use super::services::Services;
@@ -15,7 +16,7 @@ use crate::text::escape;
 
 /// The status of the mount on `point`. This does not access the mount, and blocks only if its daemon hangs.
 pub fn of_mount(point: &Path) -> Status {
-    let place = escape(point.as_os_str().as_encoded_bytes());
+    let place = shell::word(point);
     let Some(daemon) = Daemon::at(point) else { return headline(&[without_daemon(point, &place)], "") };
     let mut replies = match ask(&daemon) {
         Ok(replies) => replies,
