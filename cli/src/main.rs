@@ -5,6 +5,9 @@
 
 mod commands;
 mod concurrently;
+mod history;
+mod host_volumes;
+mod names;
 mod output;
 #[cfg(target_env = "gnu")]
 mod resolver;

@@ -163,6 +163,22 @@ impl<W: Write> Printer<W> {
         write!(self.out, "{}", Value::Object(object))
     }
 
+    /// A whole table, whose columns are as wide as their cells.
+    pub(crate) fn fitted_table(&mut self, key: &str, keys: &[&'static str], rows: &[Vec<Value>]) -> io::Result<()> {
+        if rows.is_empty() && !self.json {
+            return self.field(key, "none");
+        }
+        let fit = |(index, key): (usize, &&'static str)| {
+            let widths = rows.iter().filter_map(|row| row.get(index)).map(|cell| cell.text().chars().count());
+            (*key, widths.fold(key.len(), usize::max))
+        };
+        self.table(key, &keys.iter().enumerate().map(fit).collect::<Vec<_>>())?;
+        for row in rows {
+            self.row(&row.iter().map(|cell| cell as &dyn Show).collect::<Vec<_>>())?;
+        }
+        self.end()
+    }
+
     /// Ends the innermost section or table.
     pub(crate) fn end(&mut self) -> io::Result<()> {
         match self.open.pop() {

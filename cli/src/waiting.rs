@@ -9,8 +9,7 @@ use inspect::health::Problem;
 use inspect::health::mount::{ask, assess};
 use monitor::Health;
 use mounts::client::Daemon;
-
-use crate::output::escape;
+use support::shell;
 
 const INTERVAL: Duration = Duration::from_secs(3);
 
@@ -35,7 +34,7 @@ pub(crate) fn explain_waits(spec: &Path) {
 }
 
 fn blocking_problem(daemon: &Daemon) -> Option<Problem> {
-    let mount_point = escape(daemon.mounted_on().as_os_str().as_encoded_bytes());
+    let mount_point = shell::word(daemon.mounted_on());
     let (problems, _) = assess(&mount_point, daemon.device(), &ask(daemon).ok()?);
     problems.into_iter().find(|it| matches!(it.health, Health::Frozen | Health::Blocked | Health::Suspended))
 }

@@ -8,6 +8,7 @@ use clap::Args;
 
 use super::mkfs::dynamic_vhdx_warning;
 use super::{Command, Run};
+use crate::history;
 use crate::output::{Format, Printer};
 
 /// The entry of this command in `COMMANDS`.
@@ -33,6 +34,9 @@ pub(crate) struct Adopt {
 impl Run for Adopt {
     fn run(self) -> anyhow::Result<ExitCode> {
         let is_new = fuse_mount::adopt::adopt(&self.device)?;
+        if is_new {
+            history::record(&self.device);
+        }
         if block::open(&self.device, OpenOptions { read_only: true, io_uring: false })?.grows() {
             eprintln!("lunfs adopt: warning: {}", dynamic_vhdx_warning(&self.device));
         }

@@ -15,6 +15,7 @@ use mounts::client::{Daemon, ResolvedSpec};
 
 use super::status::show_faults;
 use super::{Command, Run};
+use crate::history;
 use crate::output::{Format, Printer, escape};
 
 /// The entry of this command in `COMMANDS`.
@@ -43,8 +44,14 @@ pub(crate) struct Clear {
 impl Run for Clear {
     fn run(self) -> anyhow::Result<ExitCode> {
         ensure!(rustix::process::geteuid().is_root(), "only root can run this command; use sudo");
+        let mut program_failure = None;
         let (device, outcome) = match ResolvedSpec::find(&self.spec)? {
-            ResolvedSpec::Mounted(daemon) => (daemon.device().to_owned(), through_daemon(&daemon)?),
+            ResolvedSpec::Mounted(daemon) => {
+                let program = daemon.symptoms().ok().and_then(|symptoms| symptoms.event_program);
+                program_failure =
+                    program.and_then(|program| program.failure).map(|(_, cause)| escape(cause.as_bytes()));
+                (daemon.device().to_owned(), through_daemon(&daemon)?)
+            }
             ResolvedSpec::Device(device) => {
                 let point = target::resolve(&self.spec).unwrap_or_else(|_| self.spec.clone());
                 if leftover::failing().iter().any(|mount| mount.point == point) {
@@ -54,17 +61,20 @@ impl Run for Clear {
                 (device, outcome)
             }
         };
+        history::record(&self.spec);
         let cleared = outcome.cleared.escaped(escape);
         let remaining = outcome.remaining.escaped(escape);
         let mut out = Printer::new(self.format);
         match cleared.reports.is_empty() && !out.is_json() {
+            true if program_failure.is_some() => {}
             true => out.field("cleared", "nothing")?,
             false => show_faults(&mut out, "cleared", &cleared)?,
         }
         if out.is_json() {
             show_faults(&mut out, "remaining", &remaining)?;
         }
-        let notes = notes(&cleared, &remaining, &escape(device.as_os_str().as_encoded_bytes()));
+        let mut notes = notes(&cleared, &remaining, &escape(device.as_os_str().as_encoded_bytes()));
+        notes.extend(program_failure.map(|cause| format!("Cleared: the event program had failed {cause}.")));
         if !notes.is_empty() || out.is_json() {
             out.lines("notes", notes.into_iter())?;
         }

@@ -1,14 +1,19 @@
 //! `lunfs doctor`: checks a volume's environment for common faults.
 
-use std::io::{self, Write};
+use std::io;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use clap::Args;
-use inspect::doctor::{Finding, Verdict, examine};
+use fuse_mount::error::{MountError, one_line};
+use fuse_mount::mount::leftover;
+use fuse_mount::mount::options::Options;
+use inspect::doctor::{Finding, Verdict, examine_host, examine_with};
 use mounts::client::ResolvedSpec;
 
+use super::monitor::companion;
 use super::{Command, Run};
+use crate::host_volumes;
 use crate::output::{Format, Printer, escape};
 
 /// The entry of this command in `COMMANDS`.
@@ -24,30 +29,77 @@ pub(crate) const COMMAND: Command = Command::new::<Doctor>("doctor");
 /// if there is a problem or the volume cannot be read, and 0 otherwise.
 #[derive(Debug, Args)]
 pub(crate) struct Doctor {
-    /// Mount point or device
-    spec: PathBuf,
+    /// Mount point or device [default: each volume that is mounted on this host or listed in fstab]
+    spec: Option<PathBuf>,
     #[command(flatten)]
     format: Format,
 }
 
 impl Run for Doctor {
     fn run(self) -> anyhow::Result<ExitCode> {
-        let (path, daemon) = match ResolvedSpec::find(&self.spec)? {
-            ResolvedSpec::Mounted(daemon) => (daemon.device().to_owned(), Some(daemon)),
-            ResolvedSpec::Device(path) => (path, None),
-        };
-        let findings = examine(&path, daemon.as_ref())?;
         let mut out = Printer::new(self.format);
-        show(&mut out, &path, daemon.is_some(), &findings)?;
-        let has_problem = findings.iter().any(|finding| finding.verdict == Verdict::Problem);
-        out.complete(Ok(if has_problem { ExitCode::FAILURE } else { ExitCode::SUCCESS }))
+        let is_well = match &self.spec {
+            Some(spec) => check_volume(&mut out, spec)?,
+            None => check_all(&mut out)?,
+        };
+        out.complete(Ok(if is_well { ExitCode::SUCCESS } else { ExitCode::FAILURE }))
     }
 }
 
-fn show(out: &mut Printer<impl Write>, path: &Path, is_mounted: bool, findings: &[Finding]) -> io::Result<()> {
-    let count = |verdict| findings.iter().filter(|finding| finding.verdict == verdict).count();
+/// Returns whether the volume has no problem.
+fn check_volume(out: &mut Printer, spec: &Path) -> anyhow::Result<bool> {
+    let (path, daemon) = match ResolvedSpec::find(spec)? {
+        ResolvedSpec::Mounted(daemon) => (daemon.device().to_owned(), Some(daemon)),
+        ResolvedSpec::Device(path) => (path, None),
+    };
+    let findings = examine_with(&path, daemon.as_ref(), judge_options)?;
     out.field("device", escape(path.as_os_str().as_encoded_bytes()))?;
-    out.field("mounted_here", is_mounted)?;
+    out.field("mounted_here", daemon.is_some())?;
+    Ok(show(out, &findings)?)
+}
+
+/// As [`check_volume`], for each volume of this host. Without any, it checks only the host.
+fn check_all(out: &mut Printer) -> anyhow::Result<bool> {
+    let specs = host_volumes::all();
+    if specs.is_empty() {
+        eprintln!("lunfs doctor: no volume is mounted or listed in fstab; to check a disk too, name its device");
+        return Ok(show(out, &examine_host())?);
+    }
+    if out.is_json() {
+        out.section("volumes")?;
+    }
+    let mut is_well = true;
+    for spec in &specs {
+        let name = escape(spec.as_os_str().as_encoded_bytes());
+        out.headed_section(&name, &format!("{name}:"))?;
+        is_well &= check_volume(out, spec).or_else(|error| out.field("error", format!("{error:#}")).map(|()| false))?;
+        if leftover::failing().iter().any(|mount| mount.point == *spec) {
+            out.field("mount", "it has no daemon; see 'lunfs status'")?;
+            is_well = false;
+        }
+        out.end()?;
+    }
+    Ok(is_well)
+}
+
+/// Makes the checks of a mount that need only its options.
+fn judge_options(options: &str) -> Result<Option<String>, String> {
+    let parsed = Options::parse(&[options], false).and_then(|parsed| parsed.check_single().map(|()| parsed));
+    let parsed = parsed.map_err(|error| match error {
+        // Without quotes, the password of a fence agent becomes an option of its own.
+        MountError::UnknownOption(option) => {
+            one_line(&MountError::UnknownOption(option.split('=').next().unwrap_or_default().to_owned()))
+        }
+        error => one_line(&error),
+    })?;
+    companion::token_of(&parsed).map_err(|error| format!("{error:#}"))?;
+    Ok(parsed.warning())
+}
+
+/// Returns whether there is no problem.
+fn show(out: &mut Printer, findings: &[Finding]) -> io::Result<bool> {
+    let count = |verdict| findings.iter().filter(|finding| finding.verdict == verdict).count();
+    let is_well = count(Verdict::Problem) == 0;
     out.field("problems", count(Verdict::Problem))?;
     out.field("warnings", count(Verdict::Warning))?;
     if out.is_json() {
@@ -55,12 +107,12 @@ fn show(out: &mut Printer<impl Write>, path: &Path, is_mounted: bool, findings: 
         for Finding { check, verdict, detail, remedy, items, .. } in findings {
             out.row(&[&verdict.word(), check, detail, remedy, items])?;
         }
-        return out.end();
+        return out.end().map(|()| is_well);
     }
     let lines = findings.iter().flat_map(|Finding { check, verdict, detail, remedy, items, .. }| {
         let word = if remedy.is_some() { verdict.word().to_uppercase() } else { verdict.word().to_owned() };
         let rest = remedy.iter().chain(items).map(|line| format!("{:19}{line}", ""));
         std::iter::once(format!("{word:8} {check:9} {detail}")).chain(rest)
     });
-    out.lines("findings", lines)
+    out.lines("findings", lines).map(|()| is_well)
 }

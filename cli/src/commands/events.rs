@@ -15,18 +15,18 @@ use inspect::text::date;
 use mounts::client::{Daemon, ResolvedSpec};
 
 use super::{Command, Run};
-use crate::output::{Format, Printer, Worded, escape};
+use crate::output::{Format, Printer, escape};
 
 /// The entry of this command in `COMMANDS`.
 pub(crate) const COMMAND: Command = Command::new::<Events>("events");
 
 const FOLLOW_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Show the cluster event log: membership, fencing, recovery, faults and services
+/// Show the cluster event log: membership, fencing, recovery, faults, services and operators' changes
 ///
 /// Each node logs its events on the shared disk, so they can be read after the node has failed and while the volume is
-/// unmounted. Events are sorted by epoch (the version of the membership). Times are in UTC, by the clock of the node
-/// that logged the event. A node's last events before it fails may be missing. Of a service that keeps failing, the log
+/// unmounted. Changes of the membership order the events. Times are in UTC, by the clock of the node that logged
+/// the event. A node's last events before it fails may be missing. Of a service that keeps failing, the log
 /// has the first and the latest events.
 ///
 /// If /etc/lunfs/notify exists, each node also runs that program for each event, with the facts in its environment.
@@ -37,6 +37,9 @@ pub(crate) struct Events {
     /// Run the event program for a daemon, holding this lock file
     #[arg(long, hide = true)]
     notifier: Option<PathBuf>,
+    /// Show only the commands that have changed the volume or the cluster, each with its user and node
+    #[arg(long)]
+    changes: bool,
     /// Keep printing new events until interrupted; with --json, one object per line for each batch
     #[arg(short, long)]
     follow: bool,
@@ -59,7 +62,7 @@ impl Run for Events {
         let entries = printed.take_new(read(&device)?);
         let mut out = Printer::new(self.format);
         start_table(&mut out)?;
-        print(&mut out, &entries)?;
+        print(&mut out, &entries, self.changes)?;
         loop {
             if !self.follow || self.format.json {
                 out.end()?;
@@ -73,7 +76,7 @@ impl Run for Events {
             if self.format.json {
                 start_table(&mut out)?;
             }
-            print(&mut out, &entries)?;
+            print(&mut out, &entries, self.changes)?;
         }
     }
 }
@@ -120,7 +123,7 @@ pub(super) fn read(device: &Path) -> anyhow::Result<Vec<ShownEvent>> {
         let name = names.get(&id).map(|name| escape(name.as_bytes()));
         let text = escape(reword_earlier(event, &names).as_ref().unwrap_or(&event.text).as_bytes());
         let key = match event.as_join() {
-            _ if is_about_services(event) => (Some(event.at_ms), event.text.clone()),
+            _ if may_recur(event) => (Some(event.at_ms), event.text.clone()),
             Some((_, id)) => (None, id.to_owned()),
             None => (Some(event.epoch), event.text.clone()),
         };
@@ -130,17 +133,21 @@ pub(super) fn read(device: &Path) -> anyhow::Result<Vec<ShownEvent>> {
 }
 
 fn start_table(out: &mut Printer) -> std::io::Result<()> {
-    let node = out.name("node", "id");
-    let name = out.name("name", "logged by");
-    let what = out.name("what", "event");
-    out.table("events", &[("time", 24), ("epoch", 5), (name, 12), (node, 6), (what, 8)])
+    match out.is_json() {
+        true => out.table("events", &[("time", 0), ("epoch", 0), ("name", 0), ("node", 0), ("what", 0)]),
+        false => out.table("events", &[("time", 24), ("logged by", 9), ("event", 0)]),
+    }
 }
 
-fn print(out: &mut Printer, entries: &[ShownEvent]) -> anyhow::Result<()> {
-    for ShownEvent { time_ms, epoch, id, name, text, .. } in entries {
+fn print(out: &mut Printer, entries: &[ShownEvent], only_commands: bool) -> anyhow::Result<()> {
+    let selected = entries.iter().filter(|entry| !only_commands || Event::command_arguments(&entry.text).is_some());
+    for ShownEvent { time_ms, epoch, id, name, text, .. } in selected {
         let time =
             date(Timestamp { sec: i64::try_from(time_ms / 1000)?, nsec: u32::try_from(time_ms % 1000)? * 1_000_000 });
-        out.row(&[&Worded(&time, &time.replace("000000Z", "Z")), epoch, name, id, text])?;
+        match out.is_json() {
+            true => out.row(&[&time, epoch, name, id, text])?,
+            false => out.row(&[&time.replace("000000Z", "Z"), name, text])?,
+        }
     }
     Ok(())
 }
@@ -181,8 +188,10 @@ fn names_in(events: &[Event]) -> Names {
 }
 
 /// Only one node logs such an event, and the same text can recur within an epoch.
-fn is_about_services(event: &Event) -> bool {
-    event.text.starts_with("service ") || event.text.ends_with(" in standby")
+fn may_recur(event: &Event) -> bool {
+    event.text.starts_with("service ")
+        || event.text.ends_with(" in standby")
+        || Event::command_arguments(&event.text).is_some()
 }
 
 /// Drops the copies of an event. Membership changes are logged by more than one node, in case one of them fails.
@@ -197,7 +206,7 @@ fn distinct(events: &[Event]) -> Vec<&Event> {
         let is_repeated = last_text.insert(event.node, key) == Some(key);
         let is_new = match event.as_join() {
             // A daemon may repeat the events that its predecessor was writing.
-            _ if is_about_services(event) => reported.insert((event.at_ms, event.text.as_str())),
+            _ if may_recur(event) => reported.insert((event.at_ms, event.text.as_str())),
             Some((_, id)) => joined.insert(id),
             // One node can log the same text again, for example when it is suspended twice.
             None => *first_logger.entry(key).or_insert(event.node) == event.node && !is_repeated,
@@ -211,7 +220,7 @@ fn distinct(events: &[Event]) -> Vec<&Event> {
 
 /// Rewords an event that an earlier release logged: those refer to nodes by ID. Returns `None` for any other event.
 fn reword_earlier(event: &Event, names: &Names) -> Option<String> {
-    if is_about_services(event) {
+    if may_recur(event) {
         return None;
     }
     let name = |id: &str| names.get(id).map_or(id, String::as_str).to_owned();

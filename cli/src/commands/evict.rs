@@ -9,6 +9,7 @@ use fuse_mount::daemon;
 use mounts::client::ResolvedSpec;
 
 use super::{Command, Run};
+use crate::history;
 use crate::output::{Format, Printer, escape};
 
 /// The entry of this command in `COMMANDS`.
@@ -44,6 +45,7 @@ impl Run for Evict {
             }
             ResolvedSpec::Device(device) => daemon::recover_dead_nodes(&device, &self.nodes)?,
         }
+        history::record(&self.spec);
         let mut out = Printer::new(self.format);
         out.lines("evicted", self.nodes.iter().map(|node| escape(node.as_bytes())))?;
         out.finish()

@@ -17,6 +17,7 @@ use inspect::cluster_area;
 use mounts::client::{ControlError, Daemon, ResolvedSpec};
 
 use super::{Command, Run};
+use crate::history;
 use crate::output::{Format, Printer, escape};
 
 /// The entry of this command in `COMMANDS`.
@@ -174,6 +175,7 @@ fn set(spec: &Path, arguments: &[String]) -> anyhow::Result<FenceReport> {
             report(&resolved)?
         }
     };
+    history::record(spec);
     ensure!(
         after.policy == methods::words(policy),
         "another node changed the policy at the same time; see lunfs fence show"
@@ -270,6 +272,8 @@ fn test(spec: &Path, node: String, yes: bool, format: Format) -> anyhow::Result<
             "Waiting until {name} is fenced, which can take minutes. Interrupting this command does not stop the test."
         );
     }
+    // Before the test, which fences the node even if this command is interrupted.
+    history::record(spec);
     let result = daemon.test_fencing(node).map_err(explain)?;
     let mut out = Printer::new(format);
     out.field("node", escape(result.node.as_bytes()))?;

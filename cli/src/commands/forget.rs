@@ -9,9 +9,15 @@ use clap::Args;
 use fuse_mount::mount::{leftover, target};
 use inspect::volume::Volume;
 use inspect::{cluster_area, presence};
-use mounts::client::ResolvedSpec;
+use mounts::client::{Daemon, ResolvedSpec};
+use service::admin::Overview;
+use service::catalog::Service;
+use service::definition::Definition;
+use service::edit::Edit;
 
+use super::service::{client, report};
 use super::{Command, Run};
+use crate::history;
 use crate::output::{Format, Printer, escape};
 
 /// The entry of this command in `COMMANDS`.
@@ -21,8 +27,10 @@ pub(crate) const COMMAND: Command = Command::new::<Forget>("forget");
 ///
 /// A node that has failed or unmounted stays listed as offline on every node, and a failed one keeps the volume
 /// DEGRADED. Run this command once, on any node, for a node that will not return. The node is listed again if it mounts
-/// the volume. This command neither fences a node nor changes a service; for a node that cannot be fenced, see 'lunfs
-/// evict'.
+/// the volume. This command does not fence a node; for one that cannot be fenced, see 'lunfs evict'.
+///
+/// On a mounted volume, it also takes the node out of standby and undoes the moves of services to it. It lists the
+/// service definitions and fault records that still name the node, and leaves them as they are.
 ///
 /// Exit status: 0 if the node was offline; 1 otherwise.
 #[derive(Debug, Args)]
@@ -40,12 +48,14 @@ impl Run for Forget {
         ensure!(rustix::process::geteuid().is_root(), "only root can run this command; use sudo");
         let shown = escape(self.node.as_bytes());
         ensure!(!self.node.contains(char::is_control), "{shown}: no such offline node; see 'lunfs status'");
-        match ResolvedSpec::find(&self.spec)? {
+        let notes = match ResolvedSpec::find(&self.spec)? {
             ResolvedSpec::Mounted(daemon) => {
-                daemon.forget(self.node).map_err(|error| match error.is_unknown_command() {
+                daemon.forget(self.node.clone()).map_err(|error| match error.is_unknown_command() {
                     true => anyhow!("the daemon of this mount is too old to list offline nodes; use another node"),
                     false => error.into(),
-                })?
+                })?;
+                history::record(&self.spec);
+                remove_traces(&daemon, &self.node)
             }
             ResolvedSpec::Device(device) => {
                 let point = target::resolve(&self.spec).unwrap_or_else(|_| self.spec.clone());
@@ -53,12 +63,54 @@ impl Run for Forget {
                     bail!("{}: the mount has no daemon; see 'lunfs status'", self.spec.display());
                 }
                 on_disk(&device, &self.node).with_context(|| device.display().to_string())?;
+                history::record(&device);
+                vec![format!("If the node is in standby, run on a mounted node: lunfs unstandby MOUNTPOINT {shown}")]
             }
-        }
+        };
         let mut out = Printer::new(self.format);
         out.field("forgotten", shown)?;
+        if !notes.is_empty() || out.is_json() {
+            out.lines("notes", notes.into_iter())?;
+        }
         out.finish()
     }
+}
+
+/// Removes the standby mark of `node` and the moves to it. Returns a note for everything that still names the node.
+fn remove_traces(daemon: &Daemon, node: &str) -> Vec<String> {
+    let (place, shown) = (report::mount_point(daemon), escape(node.as_bytes()));
+    let mut notes = Vec::new();
+    let overview = daemon.services().unwrap_or_else(|error| {
+        notes.push(format!("The services may still name the node: {:#}", anyhow!(error)));
+        Overview::default()
+    });
+    let mut edits = Vec::new();
+    if overview.standby.iter().any(|it| it == node) {
+        edits.push((Edit::Standby { node: node.to_owned(), is_standby: false }, format!("unstandby {place} {shown}")));
+    }
+    for Service { definition: Definition { name, nodes, .. }, moved_to, .. } in
+        overview.services.iter().map(|item| &item.report.service)
+    {
+        if moved_to.as_deref() == Some(node) {
+            edits.push((Edit::Unmove(name.clone()), format!("service unmove {place} {name}")));
+        }
+        let others: Vec<&str> = nodes.iter().map(String::as_str).filter(|it| *it != node).collect();
+        if others.len() < nodes.len() {
+            let others = if others.is_empty() { "NODE,...".to_owned() } else { escape(others.join(",").as_bytes()) };
+            notes.push(format!(
+                "Service {name} lists the node. To change that, run: lunfs service set {place} {name} --nodes {others}"
+            ));
+        }
+    }
+    for (edit, command) in edits {
+        if let Err(error) = client::submit(daemon, &edit, false).and_then(|stored| Ok(stored?)) {
+            notes.push(format!("The services were not changed: {error:#}. Run: lunfs {command}"));
+        }
+    }
+    if daemon.faults().is_ok_and(|faults| faults.reports.iter().any(|report| report.node == node)) {
+        notes.push(format!("Faults of the node are on record. Read them in the status, then run: lunfs clear {place}"));
+    }
+    notes
 }
 
 fn on_disk(path: &Path, name: &str) -> anyhow::Result<()> {

@@ -9,6 +9,7 @@ use fuse_mount::control::Command as Request;
 use mounts::client::Daemon;
 
 use super::{Command, Run};
+use crate::history;
 
 /// The entry of this command in `COMMANDS`.
 pub(crate) const COMMAND: Command = Command::new::<Freeze>("freeze");
@@ -38,6 +39,7 @@ impl Run for Freeze {
             eprintln!("lunfs freeze: warning: {mount} has lost changes since the previous sync; see 'lunfs events'");
         }
         daemon.call(Request::Freeze)?;
+        history::record(daemon.mounted_on());
         Ok(ExitCode::SUCCESS)
     }
 }

@@ -11,6 +11,7 @@ use fuse_mount::offline::{Access, Offline};
 use mounts::client::{Daemon, ResolvedSpec};
 
 use super::{Command, Run};
+use crate::history;
 use crate::output::{Explained, Format, Printer, human_bytes};
 use crate::waiting::explain_waits;
 
@@ -40,6 +41,8 @@ impl Run for Grow {
         let grown = self.grow().with_context(|| self.spec.display().to_string())?;
         if grown.added_bytes == 0 {
             eprintln!("lunfs grow: the device has no new space; enlarge it and rescan it on every node first");
+        } else {
+            history::record(&self.spec);
         }
         let mut out = Printer::new(self.format);
         out.field("added_bytes", Explained(grown.added_bytes, human_bytes(grown.added_bytes)))?;

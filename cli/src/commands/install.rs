@@ -1,5 +1,5 @@
-//! `lunfs install`: installs the executable, its helper links, the systemd generator, manual pages and shell
-//! completions.
+//! `lunfs install`: installs the executable, its helper links, the systemd generator and units, manual pages and
+//! shell completions.
 
 use std::fs;
 use std::io;
@@ -39,8 +39,8 @@ struct Generated {
     content: Vec<u8>,
 }
 
-/// Manual pages and completions.
-fn generated() -> Vec<Generated> {
+/// Manual pages, completions, and the units that run `program`.
+fn generated(program: &Path) -> Vec<Generated> {
     let page = |(name, content): (String, Vec<u8>)| Generated {
         path: format!("share/man/man{0}/{name}.{0}", man::SECTION).into(),
         content,
@@ -51,7 +51,12 @@ fn generated() -> Vec<Generated> {
         (Shell::Zsh, "share/zsh/site-functions/_lunfs"),
         (Shell::Fish, "share/fish/vendor_completions.d/lunfs.fish"),
     ];
-    man::pages().into_iter().map(page).chain(completions.into_iter().map(completion)).collect()
+    let unit = |(name, text): (&str, String)| Generated {
+        path: Path::new("lib/systemd/system").join(name),
+        content: text.into(),
+    };
+    let units = crate::systemd::scrub_timer::units(program).map(unit);
+    man::pages().into_iter().map(page).chain(completions.map(completion)).chain(units).collect()
 }
 
 impl Run for Install {
@@ -96,7 +101,7 @@ impl Layout {
 
     fn generated(&self) -> Vec<Generated> {
         let place = |file: Generated| Generated { path: self.written(&self.prefix.join(&file.path)), ..file };
-        generated().into_iter().map(place).collect()
+        generated(&self.program).into_iter().map(place).collect()
     }
 }
 

@@ -11,6 +11,7 @@ use fuse_mount::offline::{Access, Offline};
 use mounts::client::ResolvedSpec;
 
 use super::{Command, Run};
+use crate::history;
 use crate::output::{Explained, Format, Printer, human_bytes};
 use crate::waiting::explain_waits;
 
@@ -46,6 +47,9 @@ impl Run for JournalsCommand {
         let resolved = ResolvedSpec::find(&self.spec)?;
         let Answer { journals, journal_bytes } =
             self.execute(resolved).with_context(|| self.spec.display().to_string())?;
+        if self.action.is_some() {
+            history::record(&self.spec);
+        }
         let mut out = Printer::new(self.format);
         out.field("journals", journals)?;
         out.field("journal_bytes", Explained(journal_bytes, human_bytes(journal_bytes)))?;

@@ -13,6 +13,7 @@ use inspect::cluster_area;
 use mounts::client::ResolvedSpec;
 
 use super::{Command, Run};
+use crate::history;
 use crate::output::{Format, Printer, escape};
 
 /// The entry of this command in `COMMANDS`.
@@ -61,6 +62,7 @@ impl Run for KeyCommand {
         let name = || volume.spec.display().to_string();
         if !matches!(self.action, Action::Show(_)) {
             change(&resolved, matches!(self.action, Action::Reset(_))).with_context(name)?;
+            history::record(&volume.spec);
         }
         let keys = match &resolved {
             ResolvedSpec::Mounted(daemon) => read(daemon.device()),

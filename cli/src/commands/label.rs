@@ -15,6 +15,7 @@ use fuse_mount::offline::{Access, open_raw};
 use mounts::client::ResolvedSpec;
 
 use super::{Command, Run};
+use crate::history;
 use crate::output::{Format, Printer, escape};
 use crate::waiting::explain_waits;
 
@@ -40,7 +41,13 @@ impl Run for Label {
         if let Some(new) = &self.new {
             label::check(new.as_bytes())?;
         }
-        let current = match (ResolvedSpec::find(&self.spec)?, self.new) {
+        let resolved = ResolvedSpec::find(&self.spec)?;
+        // A spec such as LABEL=old no longer names the volume afterwards.
+        let changed = self.new.is_some().then(|| match &resolved {
+            ResolvedSpec::Mounted(daemon) => daemon.mounted_on().to_owned(),
+            ResolvedSpec::Device(path) => path.clone(),
+        });
+        let current = match (resolved, self.new) {
             (ResolvedSpec::Mounted(daemon), None) => daemon.volume()?.label,
             (ResolvedSpec::Mounted(daemon), Some(label)) => {
                 let request = Request::Label { label: label.clone() };
@@ -58,6 +65,7 @@ impl Run for Label {
                 new
             }
         };
+        changed.as_deref().into_iter().for_each(history::record);
         let mut out = Printer::new(self.format);
         out.field("label", escape(current.as_bytes()))?;
         out.finish()

@@ -1,42 +1,47 @@
-//! `lunfs locks`: shows the blocked requests, glock waits and file locks of a node, or the glock contention in the
+//! `lunfs locks`: shows the file locks of all nodes and the blocked requests of this one, or the glock contention in the
 //! cluster.
 
+use std::io;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use anyhow::{Context, bail};
 use clap::Args;
-use fuse_mount::control::{FileLock, LockCall, Wait, WaitingRequest};
+use fuse_mount::control::activity::ContendedLock;
+use fuse_mount::control::file_locks::{FileLocks, ProgramLock};
+use fuse_mount::control::{FileLock, LockCall, Locks, Wait, WaitingRequest};
 use monitor::top;
 use mounts::client::Daemon;
 use mounts::mountinfo::{self, FsId};
 use rustix::fs::{AtFlags, CWD, StatxFlags};
+use serde_json::{Value, json};
 
 use super::monitor::source;
 use super::{Command, Run};
-use crate::output::{Format, Printer, Worded, escape};
+use crate::output::{Explained, Format, Printer, escape};
 
 /// The entry of this command in `COMMANDS`.
 pub(crate) const COMMAND: Command = Command::new::<LocksCommand>("locks");
 
-/// Show blocked requests, glock waits and file locks on this node
+/// Show who holds and who waits for file locks, and the blocked requests of this node
 ///
-/// 'requests' lists FUSE requests that have been pending for a second or more. 'waits' lists the glocks (cluster locks)
-/// that this node is waiting for, and the nodes that hold them. 'files' lists the flock and fcntl locks of this node,
-/// and those of other nodes for which this node is the lock master. 'held' is the number of glocks that this node
-/// holds.
+/// 'file locks' lists the flock and fcntl locks of all nodes, with the contended files first. 'requests' lists the
+/// calls of this node's programs that have been pending for a second or more. 'waits' lists the filesystem's own locks
+/// (glocks) that this node is waiting for, and the nodes that hold them.
 ///
-/// --top and --path show glocks of the whole cluster instead, with their paths: the nodes that hold each, the share of
-/// time that each node has waited for it (averaged over 10 s), and the demote requests per second on this node. Only
-/// root sees paths.
+/// --top ranks the files that nodes take turns with instead: the nodes that hold each, the share of time that each node
+/// has waited for it (averaged over 10 s), and how often per second a peer has asked this node for it. --path shows
+/// that and the file locks for one file.
+///
+/// Only root sees paths and the names of programs.
 #[derive(Debug, Args)]
 pub(crate) struct LocksCommand {
     /// Mount point or device [default: the volume of --path, or the only mounted volume]
     spec: Option<PathBuf>,
-    /// Rank the files and other glocks that nodes contend for
+    /// Rank the files and other resources that nodes contend for
     #[arg(long)]
     top: bool,
-    /// Show the glock of this file or directory
+    /// Show only the locks of this file or directory
     #[arg(long, value_name = "PATH", conflicts_with = "top")]
     path: Option<PathBuf>,
     #[command(flatten)]
@@ -47,48 +52,118 @@ const fn mode(exclusive: bool) -> &'static str {
     if exclusive { "exclusive" } else { "shared" }
 }
 
+const fn call_name(call: LockCall) -> &'static str {
+    match call {
+        LockCall::Flock => "flock",
+        LockCall::Fcntl => "fcntl",
+    }
+}
+
 impl Run for LocksCommand {
     fn run(self) -> anyhow::Result<ExitCode> {
+        let mut out = Printer::new(self.format);
         if let Some(path) = &self.path {
             let (daemon, inode) = locate(path, self.spec.as_deref())?;
-            return show_contention(&daemon, Some(inode), self.format);
+            let contention = source::contention(&daemon, Some(inode))?;
+            if let Some(file_locks) = file_locks_of(&daemon, Some(inode))? {
+                show_file_locks(&mut out, &file_locks)?;
+            }
+            show_contention(&mut out, &contention.locks)?;
+            return out.finish();
         }
         let daemon = source::daemon_of(self.spec.as_deref())?;
         if self.top {
-            return show_contention(&daemon, None, self.format);
+            show_contention(&mut out, &source::contention(&daemon, None)?.locks)?;
+            return out.finish();
         }
         let locks = daemon.locks()?;
-        let mut out = Printer::new(self.format);
-        out.table("requests", &[("call", 16), ("inode", 12), ("process", 8), ("waits_ms", 8)])?;
-        for WaitingRequest { call, inode, process, waits_ms } in &locks.requests {
-            let process = (*process != 0).then_some(*process);
-            out.row(&[call, inode, &process, waits_ms])?;
+        let file_locks = file_locks_of(&daemon, None)?;
+        if let Some(file_locks) = &file_locks {
+            show_file_locks(&mut out, file_locks)?;
         }
-        out.end()?;
-        out.table("waits", &[("kind", 14), ("number", 12), ("mode", 9), ("waits_ms", 8), ("held_by", 7)])?;
-        for Wait { kind, number, exclusive, waits_ms, held_by } in &locks.waits {
-            let kind = Worded(kind.as_str(), if kind == "use of inode" { "iopen" } else { kind });
-            out.row(&[&kind, number, &mode(*exclusive), waits_ms, &escape(held_by.join(", ").as_bytes())])?;
+        if file_locks.is_none() || out.is_json() {
+            show_known_file_locks(&mut out, &locks.files)?;
         }
-        out.end()?;
-        let columns =
-            [("inode", 12), ("call", 5), ("mode", 9), ("first", 10), ("last", 10), ("process", 8), ("waits", 5)];
-        out.table("files", &columns)?;
-        for FileLock { inode, call, exclusive, first, last, process, waits } in &locks.files {
-            let call = match call {
-                LockCall::Flock => "flock",
-                LockCall::Fcntl => "fcntl",
-            };
-            let process = (*process != 0).then_some(*process);
-            out.row(&[inode, &call, &mode(*exclusive), first, last, &process, waits])?;
-        }
-        out.end()?;
-        out.field("held", locks.held)?;
-        if locks.left_out > 0 {
-            out.field("left_out", locks.left_out)?;
-        }
+        show_waits(&mut out, &locks, &file_locks.unwrap_or_default())?;
         out.finish()
     }
+}
+
+/// `None` from a daemon before 0.4.0.
+fn file_locks_of(daemon: &Daemon, inode: Option<u64>) -> anyhow::Result<Option<FileLocks>> {
+    match daemon.file_locks(inode) {
+        Err(error) if error.is_unknown_command() => Ok(None),
+        reply => Ok(Some(reply?)),
+    }
+}
+
+fn path_of(listing: &FileLocks, inode: u64) -> Option<String> {
+    listing.paths.get(&inode).map(|path| escape(path.as_bytes()))
+}
+
+fn show_file_locks(out: &mut Printer, listing: &FileLocks) -> io::Result<()> {
+    let mut rows = Vec::new();
+    for ProgramLock { node, program, lock, .. } in &listing.locks {
+        let FileLock { inode, call, exclusive, first, last, process, waits } = lock;
+        let (node, path) = (escape(node.as_bytes()), path_of(listing, *inode));
+        let program = program.as_ref().map(|name| escape(name.as_bytes()));
+        let process = (*process != 0).then_some(*process);
+        rows.push(if out.is_json() {
+            let lock = [call_name(*call).into(), mode(*exclusive).into(), (*first).into(), (*last).into()];
+            let owner = [node.into(), process.into(), program.into(), (*waits).into(), (*inode).into(), path.into()];
+            owner.into_iter().chain(lock).collect()
+        } else {
+            let range = match (first, last) {
+                (0, None) => String::new(),
+                (first, None) => format!(" {first}-"),
+                (first, Some(last)) => format!(" {first}-{last}"),
+            };
+            let lock = format!("{} {}{range}", mode(*exclusive), call_name(*call));
+            let state = if *waits { "waits" } else { "holds" };
+            let path = path.unwrap_or_else(|| format!("inode {inode}"));
+            vec![node.into(), process.into(), program.into(), state.into(), lock.into(), path.into()]
+        });
+    }
+    let json = ["node", "process", "program", "waits", "inode", "path", "call", "mode", "first", "last"];
+    let text = ["node", "process", "program", "state", "lock", "path"];
+    out.fitted_table("file_locks", if out.is_json() { &json } else { &text }, &rows)?;
+    if listing.left_out > 0 {
+        out.field("file_locks_left_out", Explained(listing.left_out, "--path shows those of one file".to_owned()))?;
+    }
+    if !listing.unanswered.is_empty() || out.is_json() {
+        let nodes: Vec<String> = listing.unanswered.iter().map(|node| escape(node.as_bytes())).collect();
+        out.field("no_reply_from", Explained(nodes, "unreachable, or older than 0.4.0".to_owned()))?;
+    }
+    Ok(())
+}
+
+/// The file locks of this node, and those of peers for which it is the lock master.
+fn show_known_file_locks(out: &mut Printer, locks: &[FileLock]) -> io::Result<()> {
+    let columns = [("inode", 12), ("call", 5), ("mode", 9), ("first", 10), ("last", 10), ("process", 8), ("waits", 5)];
+    out.table("files", &columns)?;
+    for FileLock { inode, call, exclusive, first, last, process, waits } in locks {
+        let process = (*process != 0).then_some(*process);
+        out.row(&[inode, &call_name(*call), &mode(*exclusive), first, last, &process, waits])?;
+    }
+    out.end()
+}
+
+fn show_waits(out: &mut Printer, locks: &Locks, listing: &FileLocks) -> io::Result<()> {
+    let request = |WaitingRequest { call, inode, process, waits_ms }: &WaitingRequest| {
+        let process = (*process != 0).then_some(*process);
+        vec![json!(call), json!(inode), json!(process), json!(waits_ms), json!(path_of(listing, *inode))]
+    };
+    let rows: Vec<_> = locks.requests.iter().map(request).collect();
+    out.fitted_table("requests", &["call", "inode", "process", "waits_ms", "path"], &rows)?;
+    let wait = |Wait { kind, number, exclusive, waits_ms, held_by }: &Wait| {
+        let kind = if kind == "use of inode" && !out.is_json() { "iopen" } else { kind };
+        let held_by = escape(held_by.join(", ").as_bytes());
+        vec![json!(kind), json!(number), json!(mode(*exclusive)), json!(waits_ms), json!(held_by)]
+    };
+    let rows: Vec<_> = locks.waits.iter().map(wait).collect();
+    out.fitted_table("waits", &["kind", "number", "mode", "waits_ms", "held_by"], &rows)?;
+    out.field(out.name("held", "cached locks"), locks.held)?;
+    out.field_if("left_out", (locks.left_out > 0).then_some(locks.left_out))
 }
 
 /// The daemon and the inode number of `path`. Cached attributes suffice, so the holder of the glock need not demote it.
@@ -108,26 +183,17 @@ fn locate(path: &Path, spec: Option<&Path>) -> anyhow::Result<(Daemon, u64)> {
     Ok((daemon, stat.stx_ino))
 }
 
-fn show_contention(daemon: &Daemon, inode: Option<u64>, format: Format) -> anyhow::Result<ExitCode> {
-    let locks = source::contention(daemon, inode)?.locks;
-    let mut out = Printer::new(format);
+fn show_contention(out: &mut Printer, locks: &[ContendedLock]) -> anyhow::Result<()> {
     if out.is_json() {
-        out.field("locks", serde_json::to_value(&locks)?)?;
-        return out.finish();
+        return Ok(out.field("locks", serde_json::to_value(locks)?)?);
     }
     if locks.is_empty() {
-        out.field("locks", "no contention")?;
-        return out.finish();
+        return Ok(out.field("locks", "no contention")?);
     }
-    let rows: Vec<_> = locks.iter().map(|lock| [top::holders(lock), top::waiters(lock)]).collect();
-    let column = |title: &'static str, index: usize| {
-        let widths = rows.iter().filter_map(|row| row.get(index)).map(|cell| cell.chars().count());
-        (title, widths.fold(title.len(), usize::max))
+    let row = |lock: &ContendedLock| {
+        let cells = [top::holders(lock), top::waiters(lock), format!("{:.1}", lock.demote_rate), top::subject(lock)];
+        cells.map(Value::from).into()
     };
-    out.table("locks", &[column("held by", 0), column("waiting", 1), ("demotes/s", 9), ("path", 4)])?;
-    for ([holders, waiters], lock) in rows.iter().zip(&locks) {
-        out.row(&[holders, waiters, &format!("{:.1}", lock.demote_rate), &top::subject(lock)])?;
-    }
-    out.end()?;
-    out.finish()
+    let rows: Vec<_> = locks.iter().map(row).collect();
+    Ok(out.fitted_table("turns", &["held by", "waiting", "asked/s", "path"], &rows)?)
 }

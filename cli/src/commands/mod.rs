@@ -32,6 +32,7 @@ mod monitor;
 mod mount;
 mod quota;
 mod release;
+mod report;
 mod restart;
 mod scrub;
 mod service;
@@ -66,6 +67,7 @@ pub(crate) const COMMANDS: &[Command] = &[
     top::COMMAND,
     locks::COMMAND,
     events::COMMAND,
+    report::COMMAND,
     monitor::COMMAND,
     fence::COMMAND,
     evict::COMMAND,

@@ -7,6 +7,7 @@ use anyhow::{Context, anyhow};
 use clap::Args;
 
 use super::{Command, Run};
+use crate::history;
 use crate::output::{Format, Printer, escape};
 
 /// The entry of this command in `COMMANDS`.
@@ -31,6 +32,7 @@ pub(crate) struct Restart {
 impl Run for Restart {
     fn run(self) -> anyhow::Result<ExitCode> {
         let (mounted_on, done) = mounts::restart::restart(&self.spec).context("cannot restart the daemon")?;
+        history::record(&mounted_on);
         // Most mounts have no monitor.
         super::monitor::companion::upgrade(&mounted_on).ok();
         let mut out = Printer::new(self.format);

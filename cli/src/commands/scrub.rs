@@ -11,13 +11,15 @@ use anyhow::{Context, anyhow, bail};
 use clap::Args;
 use fs_core::attr::Timestamp;
 use fuse_mount::control::scrub::{Report, Request, State};
+use fuse_mount::control::symptoms::LastScrub;
 use indicatif::{ProgressBar, ProgressStyle};
 use inspect::text::date;
 use mounts::client::{ControlError, Daemon};
 use signal_hook::consts::{SIGINT, SIGTERM};
-use support::units::size;
+use support::units::{duration, size};
 
 use super::{Command, Run};
+use crate::history;
 use crate::output::{Explained, Format, Printer, escape, human_bytes};
 
 /// The entry of this command in `COMMANDS`.
@@ -61,6 +63,9 @@ pub(crate) struct Scrub {
     /// Read at most this much per second; 0 for no limit
     #[arg(short, long, value_name = "SIZE", value_parser = rate, default_value = "64M", conflicts_with = "action")]
     rate: u64,
+    /// Do nothing if any node has completed a scrub, with or without --data, within this time, such as 30d
+    #[arg(long, value_name = "DURATION", value_parser = duration::parse_ms, conflicts_with = "action")]
+    older_than: Option<u64>,
     /// Start the scrub and return
     #[arg(short, long, conflicts_with = "action")]
     background: bool,
@@ -96,6 +101,14 @@ impl Run for Scrub {
 
 impl Scrub {
     fn carry_out(&self, daemon: &Daemon, out: &mut Printer) -> anyhow::Result<ExitCode> {
+        if let Some(limit_ms) = self.older_than
+            && let Some(last) = last_scrub(daemon)?
+            // A time in the future comes from a wrong clock.
+            && mounts::faults::now_s().checked_sub(last.time_s).is_some_and(|age_s| age_s < limit_ms / 1000)
+        {
+            out.field("state", Explained("skipped", format!("the last scrub was {}", describe(&last))))?;
+            return Ok(ExitCode::SUCCESS);
+        }
         let is_foreground = !(self.background || self.status || self.wait || self.cancel);
         let is_interrupted = Arc::default();
         for signal in [SIGINT, SIGTERM].into_iter().filter(|_| is_foreground) {
@@ -115,6 +128,9 @@ impl Scrub {
             Ok(None) if self.wait => bail!("no scrub has run since this node's daemon started"),
             reply => reply?,
         };
+        if !matches!(request, Request::Status { .. }) {
+            history::record(daemon.mounted_on());
+        }
         out.field("mounted_on", escape(daemon.mounted_on().as_os_str().as_encoded_bytes()))?;
         let Some(mut report) = report else {
             out.field("state", Explained("none", "no scrub since this node's daemon started".to_owned()))?;
@@ -136,6 +152,22 @@ impl Scrub {
             _ => ExitCode::FAILURE,
         })
     }
+}
+
+fn last_scrub(daemon: &Daemon) -> anyhow::Result<Option<LastScrub>> {
+    let symptoms = daemon.symptoms()?;
+    let cause = "its daemon is older than 0.4.0, or the volume has no cluster area";
+    anyhow::ensure!(
+        symptoms.keeps_last_scrub,
+        "--older-than needs a record of scrubs, and this mount has none: {cause}"
+    );
+    Ok(symptoms.last_scrub)
+}
+
+/// When and where a scrub ran, and its result.
+pub(super) fn describe(scrub: &LastScrub) -> String {
+    let time = date(Timestamp { sec: i64::try_from(scrub.time_s).unwrap_or(0), nsec: 0 }).replace(".000000000", "");
+    format!("{time} on {}, {} bad blocks", escape(scrub.node.as_bytes()), scrub.bad_blocks)
 }
 
 /// The current report of the same scrub.

@@ -8,6 +8,7 @@ use fuse_mount::control::Command as Request;
 use mounts::client::Daemon;
 
 use super::{Command, Run};
+use crate::history;
 
 /// The entry of this command in `COMMANDS`.
 pub(crate) const COMMAND: Command = Command::new::<Thaw>("thaw");
@@ -22,6 +23,7 @@ pub(crate) struct Thaw {
 impl Run for Thaw {
     fn run(self) -> anyhow::Result<ExitCode> {
         Daemon::of(&self.spec)?.call(Request::Thaw)?;
+        history::record(&self.spec);
         Ok(ExitCode::SUCCESS)
     }
 }

@@ -14,6 +14,7 @@ use mounts::client::ResolvedSpec;
 use uuid::Uuid;
 
 use super::{Command, Run};
+use crate::history;
 use crate::output::{Format, Printer};
 
 /// The entry of this command in `COMMANDS`.
@@ -61,6 +62,7 @@ impl Run for UuidCommand {
             let name = self.spec.display();
             ensure!(self.spec.exists(), "{name} may be the original or a copy; name the device by its path");
             change(&device, new, self.snapshot).map_err(explain).with_context(|| name.to_string())?;
+            history::record(&device);
             let [from, to] = [old, new.into_bytes()].map(host_file::path_of);
             if from.exists() && !to.exists() {
                 eprintln!(

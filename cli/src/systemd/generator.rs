@@ -7,7 +7,7 @@ use anyhow::{Context, Result};
 use fuse_mount::daemon::{BOOT_DISKS, NEW_DISKS};
 use mounts::fstab::{self, Line};
 
-use super::{DISK_APPEARED, GENERATE, mount_stem, unit_stem};
+use super::{DISK_APPEARED, GENERATE, mount_stem, quoted, unit_stem};
 
 /// How long systemd waits for the disk, and then for the mount, which waits for peers and fencing.
 const TIMEOUT_S: u32 = 900;
@@ -59,10 +59,10 @@ fn add_line(directory: &Path, line: &Line, program: &Path) -> Result<()> {
 /// It does not require the device. While the mount table names a missing disk, systemd counts that disk as arriving and
 /// starts this service early, and it does not start it again after a timeout.
 fn disk_service(device: &str, program: &Path) -> String {
-    let program = program.display().to_string().replace('\\', "\\\\").replace('"', "\\\"").replace('%', "%%");
+    let program = quoted(program);
     format!(
         "[Unit]\nDescription=Start the units that wait for the disk of %f\nAfter={device}\n\
-         [Service]\nRuntimeDirectory={NEW_DISKS}/{}\nExecStart=\"{program}\" {DISK_APPEARED} %i\n",
+         [Service]\nRuntimeDirectory={NEW_DISKS}/{}\nExecStart={program} {DISK_APPEARED} %i\n",
         crc32c::crc32c(device.as_bytes())
     )
 }

@@ -7,6 +7,7 @@
 //!    for which the boot has stopped waiting.
 
 mod generator;
+pub(crate) mod scrub_timer;
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
@@ -30,6 +31,11 @@ pub(crate) fn run(arguments: &[OsString]) -> Option<ExitCode> {
         _ => return None,
     };
     Some(result.inspect_err(|error| eprintln!("lunfs: {error:#}")).map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS))
+}
+
+/// A path as one word of a command line in a unit.
+fn quoted(path: &Path) -> String {
+    format!("\"{}\"", path.display().to_string().replace('\\', "\\\\").replace('"', "\\\"").replace('%', "%%"))
 }
 
 /// The name that systemd gives the unit of a path, without its suffix.

@@ -24,6 +24,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, bail};
 use clap::ValueEnum;
 use fuse_mount::daemon::{self, MountRequest, registry};
+use fuse_mount::mount::options::Options;
 use fuse_mount::mount::{mountinfo, secret_option, spec, target};
 use monitor::Collector;
 use monitor::http::{self, Token};
@@ -59,12 +60,17 @@ fn command(program: impl AsRef<OsStr>, role: &str, point: &Path) -> Command {
     command
 }
 
-/// Starts the monitor if the options ask for one. Keep the result until the volume is mounted or the mount has failed.
-pub(crate) fn start(request: &MountRequest) -> anyhow::Result<Option<PipeWriter>> {
-    if request.options.metrics_token().is_some() && request.options.metrics().is_none() {
+/// Reads the token that the options name.
+pub(crate) fn token_of(options: &Options) -> anyhow::Result<Option<Token>> {
+    if options.metrics_token().is_some() && options.metrics().is_none() {
         bail!("metrics_token= has no effect without metrics=ADDR:PORT; add that option or remove this one");
     }
-    let token = request.options.metrics_token().map(super::read_token).transpose()?;
+    options.metrics_token().map(super::read_token).transpose()
+}
+
+/// Starts the monitor if the options ask for one. Keep the result until the volume is mounted or the mount has failed.
+pub(crate) fn start(request: &MountRequest) -> anyhow::Result<Option<PipeWriter>> {
+    let token = token_of(&request.options)?;
     // The mount reports a bad mount point itself.
     let Some(point) = target::resolve(&request.target).ok().filter(|_| !request.fake) else { return Ok(None) };
     let mounts = mountinfo::read().unwrap_or_default();

@@ -12,9 +12,9 @@ use fs_core::quota::{QuotaId, SetQuota, request_recount};
 use fuse_mount::offline::{self, Access};
 use inspect::volume::processors;
 
-use super::names::Names;
 use super::source::{Source, locate, with_device};
 use super::{directories, kind_name};
+use crate::names::Names;
 use crate::output::Printer;
 
 /// A quota whose usage in the quota file (`counted`) differs from its actual usage (`found`).

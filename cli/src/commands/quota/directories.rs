@@ -27,13 +27,33 @@ fn open(spec: &Path, path: &Path) -> anyhow::Result<File> {
     let device = spec.metadata()?.dev();
     let is_on_mount = |path: &Path| path.metadata().is_ok_and(|found| found.dev() == device);
     let is_complete = path.is_absolute() && path.ancestors().any(is_on_mount);
-    let path = if is_complete { path.to_owned() } else { spec.join(path.strip_prefix("/").unwrap_or(path)) };
+    let path = if is_complete { path.to_owned() } else { below(spec, path, device)? };
     let opened = rustix::fs::open(&path, OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty());
     let dir = File::from(opened.with_context(|| format!("cannot open directory {}", shown(&path)))?);
     if dir.metadata()?.dev() != device {
         bail!("{} is not on this volume", shown(&path));
     }
     Ok(dir)
+}
+
+/// `path` below `spec`, which is on the mount `device`. Fails if the operator may have meant another directory there:
+/// the one below the working directory or, for an absolute path, below the mount point.
+fn below(spec: &Path, path: &Path, device: u64) -> anyhow::Result<PathBuf> {
+    let inode = |path: &Path| path.metadata().ok().filter(|found| found.dev() == device).map(|found| found.ino());
+    let relative = path.strip_prefix("/").unwrap_or(path);
+    let meant = spec.join(relative);
+    let base = match path.is_absolute() {
+        true => spec.canonicalize()?.ancestors().take_while(|it| inode(it).is_some()).last().map(Path::to_owned),
+        false => std::env::current_dir().ok(),
+    };
+    let Some(base) = base.filter(|base| inode(base) != inode(spec)) else { return Ok(meant) };
+    let other = base.join(relative);
+    let starts_here = path.starts_with(".") || path.starts_with("..");
+    if inode(&other) != inode(&meant) && (inode(&other).is_some() || starts_here && inode(&base).is_some()) {
+        let [meant, other] = [meant, other].map(|path| shown(&path.components().collect::<PathBuf>()));
+        bail!("--dir {} could mean {meant} or {other}; give the absolute path", shown(path));
+    }
+    Ok(meant)
 }
 
 /// Follows no symbolic link.
@@ -74,8 +94,13 @@ fn find(source: &Source, path: &Path) -> anyhow::Result<Option<DirectoryQuota>> 
     }
 }
 
-/// All directory quotas with their paths in the volume, by path.
+/// As [`with_paths`], with the paths escaped.
 pub(super) fn list(source: &Source) -> anyhow::Result<Vec<(DirectoryQuota, String)>> {
+    Ok(with_paths(source)?.into_iter().map(|(quota, path)| (quota, shown(&path))).collect())
+}
+
+/// All directory quotas with their paths in the volume, by path.
+pub(super) fn with_paths(source: &Source) -> anyhow::Result<Vec<(DirectoryQuota, PathBuf)>> {
     let next = |from| match source {
         Source::Mount { directory: spec, .. } => match directory::next(File::open(spec)?.as_fd(), from) {
             // An older daemon has none, and users see only their own quotas.
@@ -90,7 +115,7 @@ pub(super) fn list(source: &Source) -> anyhow::Result<Vec<(DirectoryQuota, Strin
     let mut from = 0;
     while let Some((quota, path)) = next(from)? {
         from = quota.id + 1;
-        all.push((quota, shown(&path)));
+        all.push((quota, path));
     }
     all.sort_by(|a, b| a.1.cmp(&b.1));
     Ok(all)

@@ -2,7 +2,7 @@
 
 mod check;
 mod directories;
-mod names;
+mod export;
 mod plausibility;
 mod source;
 
@@ -16,9 +16,10 @@ use fs_core::quota::{Quota, QuotaId, QuotaKind, QuotaMode, SetQuota};
 use fuse_mount::offline::Access;
 use support::units::size;
 
-use self::names::Names;
 use self::source::Source;
 use super::{Command, Run};
+use crate::history;
+use crate::names::Names;
 use crate::output::{Explained, Format, Printer, human_bytes};
 use crate::waiting::explain_waits;
 
@@ -71,6 +72,8 @@ enum QuotaAction {
         #[arg(long, value_name = "SIZE", value_parser = size::bytes_or_none)]
         warn: Option<u64>,
     },
+    /// Print a shell script that sets all limits; to restore them, run: sh FILE MOUNTPOINT
+    Export,
     /// Compare the quota file with actual usage (the volume must be unmounted)
     ///
     /// Changes made on a mount with quota=off are missing from the quota file until it is repaired. Exits with status 1
@@ -98,7 +101,7 @@ struct QuotaSubject {
     /// Group name or ID
     #[arg(long, value_name = "NAME|ID")]
     group: Option<String>,
-    /// Directory, with everything below it: a path below SPEC, or an absolute path on the mount
+    /// Directory, with everything below it: an absolute path on the mount, or a path below SPEC
     #[arg(long, value_name = "PATH")]
     dir: Option<PathBuf>,
 }
@@ -121,6 +124,9 @@ impl Run for QuotaCommand {
         explain_waits(&self.spec);
         let mut out = Printer::new(Format { json: self.json });
         let result = self.show(&mut out).with_context(|| self.spec.display().to_string());
+        if result.is_ok() && matches!(self.what, QuotaAction::Set { .. } | QuotaAction::Check { repair: true, .. }) {
+            history::record(&self.spec);
+        }
         out.complete(result)
     }
 }
@@ -173,6 +179,8 @@ impl QuotaCommand {
                 show_one(&source, &set, &names, out)?;
                 source.close()?;
             }
+            QuotaAction::Export if self.json => anyhow::bail!("export prints a script; for JSON, use report"),
+            QuotaAction::Export => return export::run(&self.spec),
             QuotaAction::Sync => {
                 let source = open(Access::Change)?;
                 source.sync()?;

@@ -32,7 +32,7 @@ pub(super) struct Apply {
     /// Stop and delete the services that the file does not define
     #[arg(long)]
     prune: bool,
-    /// Apply the file although it is empty, or an address, program, user or check looks wrong on this host
+    /// Apply the file although it is empty, a service would lose its last node, or a setting looks wrong
     #[arg(long)]
     force: bool,
     #[command(flatten)]

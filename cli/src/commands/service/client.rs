@@ -8,8 +8,9 @@ use fuse_mount::control::NodeState;
 use mounts::client::{ControlError, Daemon};
 use service::admin::{Overview, Plan};
 use service::catalog::Rejection;
-use service::edit::Edit;
+use service::edit::{Edit, Effect};
 
+use crate::history;
 use crate::output::escape;
 
 /// After this time, a command says what it waits for.
@@ -27,7 +28,7 @@ pub(crate) fn submit(daemon: &Daemon, edit: &Edit, dry_run: bool) -> anyhow::Res
         let name = escape(node.name.as_bytes());
         bail!("node {name} has failed and is not fenced, so nothing was changed; 'lunfs status' says what to do");
     }
-    std::thread::scope(|scope| {
+    let outcome = std::thread::scope(|scope| {
         let (_running, ended) = mpsc::channel::<()>();
         scope.spawn(move || {
             if ended.recv_timeout(NOTICE_AFTER) == Err(RecvTimeoutError::Timeout) {
@@ -36,7 +37,15 @@ pub(crate) fn submit(daemon: &Daemon, edit: &Edit, dry_run: bool) -> anyhow::Res
             }
         });
         daemon.edit_services(edit, dry_run).map_err(explain)
-    })
+    })?;
+    let is_stored = match &outcome {
+        Ok(plan) => !matches!(edit, Edit::Apply { .. }) || plan.effects.iter().any(|it| it.1 != Effect::Unchanged),
+        Err(rejection) => rejection.reason.starts_with("the change is stored"),
+    };
+    if is_stored && !dry_run {
+        history::record(daemon.mounted_on());
+    }
+    Ok(outcome)
 }
 
 fn explain(error: ControlError) -> anyhow::Error {

@@ -68,6 +68,8 @@ enum Action {
     Enable(Named),
     /// Stop a service and keep its definition
     Disable(Named),
+    /// Stop a service and start it again on the same node, with the services that start after it
+    Restart(Named),
     /// Move a service to a node, which keeps the highest priority until the next move or 'unmove'
     Move {
         #[command(flatten)]
@@ -105,7 +107,7 @@ struct Add {
     service: Named,
     #[command(flatten)]
     settings: Settings,
-    /// Add the service although an address, program, user or check looks wrong on this host
+    /// Add the service although a node, address, program, user or check looks wrong on this host
     #[arg(long)]
     force: bool,
 }
@@ -121,7 +123,7 @@ struct Set {
     /// Return an option to its default, such as check, address, env or env.NAME; may be repeated
     #[arg(long, value_name = "OPTION", value_delimiter = ',')]
     unset: Vec<Setting>,
-    /// Change the service although an address, program, user or check looks wrong on this host
+    /// Change the service although it would stop, or a node, address, program, user or check looks wrong
     #[arg(long)]
     force: bool,
 }
@@ -137,6 +139,7 @@ impl Run for Service {
             Action::Rm(service) => service.change(Change::Remove),
             Action::Enable(service) => service.change(Change::Enable),
             Action::Disable(service) => service.change(Change::Disable),
+            Action::Restart(service) => service.edit(&Daemon::of(&service.spec)?, &Edit::Restart(service.name.clone())),
             Action::Move { service, node } => service.change(|name| Change::Move { name, node }),
             Action::Unmove(service) => service.edit(&Daemon::of(&service.spec)?, &Edit::Unmove(service.name.clone())),
             Action::Supervise => {
@@ -179,7 +182,14 @@ impl Set {
         }
         self.settings.apply_to(&mut new);
         new.validate()?;
-        let needs = |it: &Spec| (it.definition.check.clone(), it.definition.program.clone(), it.options.user.clone());
+        let needs = |Spec { definition, options, .. }: &Spec| {
+            (
+                definition.check.clone(),
+                definition.program.clone(),
+                options.user.clone(),
+                options.env.get("PATH").cloned(),
+            )
+        };
         let checked = if needs(&old) == needs(&new) { vec![] } else { vec![&new] };
         let edit = Edit::Set { old: Box::new(old), new: Box::new(new.clone()) };
         review::enforce(client::submit(&daemon, &edit, true)??.reviews, &checked, &|_| String::new(), self.force)?;

@@ -12,17 +12,18 @@ use support::units::duration;
 use crate::output::{Printer, Show, escape};
 
 /// The mount point, for the commands in messages.
-pub(super) fn mount_point(daemon: &Daemon) -> String {
-    escape(daemon.mounted_on().as_os_str().as_encoded_bytes())
+pub(crate) fn mount_point(daemon: &Daemon) -> String {
+    support::shell::word(daemon.mounted_on())
 }
 
 /// Prints each service with its state, owner and addresses.
 pub(crate) fn show_owners(out: &mut Printer<impl Write>, items: &[Item]) -> io::Result<()> {
-    out.table("services", &[(out.name("name", "service"), 16), ("state", 10), ("node", 16), ("addresses", 8)])?;
-    for Item { report, .. } in items {
-        out.row(&[&report.service.definition.name, &state(report), &node(report), &addresses(report)])?;
-    }
-    out.end()
+    let row = |Item { report, .. }: &Item| {
+        let name = report.service.definition.name.as_str();
+        vec![name.into(), state(report).into(), node(report).into(), addresses(report).into()]
+    };
+    let rows: Vec<Vec<Value>> = items.iter().map(row).collect();
+    out.fitted_table("services", &[out.name("name", "service"), "state", "node", "addresses"], &rows)
 }
 
 /// Also prints the definitions. The daemon reports the program and the check only to root.

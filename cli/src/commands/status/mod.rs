@@ -1,6 +1,7 @@
 //! `lunfs status`: the health of a volume and its nodes.
 
 mod print;
+mod terminal;
 mod watch;
 
 use std::io::{self, Write};
@@ -33,15 +34,17 @@ const DAEMON_MAX: Duration = Duration::from_secs(9);
 ///
 /// The first line gives the health. Each problem is listed below it with its remedy.
 ///
-/// HEALTHY: no problems. DEGRADED: a node is unreachable, suspended or has failed, a service has failed, a
-/// node could not be fenced if it failed, or unreadable blocks or lost changes are on record (see 'lunfs clear').
-/// CORRUPT: the volume needs fsck.lunfs. FROZEN: writes are blocked by 'lunfs freeze'. BLOCKED: a failed node cannot
-/// be fenced and keeps its locks until an operator acts. SUSPENDED: this node cannot renew its lease, so all its I/O is
-/// blocked. FAILED: the daemon has died, or the node was evicted or has withdrawn, and the volume is not mounted again
-/// yet. UNKNOWN: the daemon did not report its status within 9 s.
+/// HEALTHY: no problems. DEGRADED: a node is unreachable, suspended or has failed, a service has failed, a node could
+/// not be fenced if it failed, the event program fails, or unreadable blocks or lost changes are on record (see 'lunfs
+/// clear'). CORRUPT: the volume needs fsck.lunfs. FROZEN: writes are blocked by 'lunfs freeze'. BLOCKED: a failed node
+/// cannot be fenced and keeps its locks until an operator acts. SUSPENDED: this node cannot renew its lease, so all its
+/// I/O is blocked. FAILED: the daemon has died, or the node was evicted or has withdrawn, and the volume is not mounted
+/// again yet. UNKNOWN: the daemon did not report its status within 9 s.
 ///
 /// A node that has failed or unmounted stays listed as offline until it returns or 'lunfs forget' drops it. Only one that
 /// has failed is a problem.
+///
+/// --json has further details, such as the ID, the journal and the heartbeat age of each node.
 ///
 /// The faults of all nodes are listed with their blocks, files and processes. Only root sees the names.
 ///
@@ -57,6 +60,9 @@ pub(crate) struct Status {
     /// Refresh every second until interrupted; without a terminal, print each report after the previous one
     #[arg(short, long, conflicts_with = "check")]
     watch: bool,
+    /// Omit the output of failed services, which may contain secrets
+    #[arg(long, hide = true)]
+    redact: bool,
     #[command(flatten)]
     format: Format,
 }
@@ -74,12 +80,17 @@ impl Run for Status {
 impl Status {
     /// Returns the exit status without `--check`, and the worst health of any volume.
     fn report(&self, mut out: Printer<impl Write>) -> anyhow::Result<(ExitCode, Option<Health>)> {
-        let sources: Vec<Source> = if self.spec.is_empty() {
+        let mut sources: Vec<Source> = if self.spec.is_empty() {
             let failed = leftover::failing().into_iter().map(Source::Failed);
             concurrently(Daemon::all(), Source::ask).into_iter().chain(failed).collect()
         } else {
             concurrently(&self.spec, |spec| Source::of(spec)).into_iter().collect::<Result<_, _>>()?
         };
+        for source in sources.iter_mut().filter(|_| self.redact) {
+            if let Source::Daemon(_, Ok(replies)) = source {
+                replies.services.redact();
+            }
+        }
         if sources.is_empty() {
             out.field("volumes", EmptyList)?;
             return Ok((out.finish()?, None));

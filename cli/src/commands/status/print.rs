@@ -7,7 +7,8 @@ use cluster::area::survey::Survey;
 use fs_core::attr::Timestamp;
 use fuse_mount::control::faults::Faults;
 use fuse_mount::control::roster::{Offline, Roster};
-use fuse_mount::control::{Fencing, Nodes};
+use fuse_mount::control::symptoms::{LastScrub, Memory};
+use fuse_mount::control::{Fencing, NodeState, NodeStatus, Nodes};
 use inspect::cluster_area;
 use inspect::health::disk::DiskStatus;
 use inspect::health::mount::{Replies, assess, fencing_warnings, state_words};
@@ -15,7 +16,10 @@ use inspect::health::{Problem, summarize};
 use inspect::presence::Presence;
 use inspect::text::date;
 use monitor::{FaultRow, Health};
+use serde_json::Value;
+use support::shell;
 
+use crate::commands::scrub;
 use crate::commands::service::report::show_owners;
 use crate::output::{Explained, Printer, Show, Worded, escape, human_bytes};
 
@@ -27,31 +31,60 @@ pub(super) fn show_mount(
 ) -> io::Result<Health> {
     let Replies { report, services, fencing, faults, roster } = replies;
     let location = escape(mounted_on.as_os_str().as_encoded_bytes());
-    let (problems, healthy) = assess(&location, device, replies);
+    let (problems, healthy) = assess(&shell::word(mounted_on), device, replies);
     headline(out, &location, &problems, &healthy)?;
+    let nodes = report.as_ref().ok().and_then(Option::as_ref);
+    nodes.map_or(Ok(()), |nodes| show_nodes(out, nodes, roster))?;
+    if !services.overview.services.is_empty() || out.is_json() {
+        show_owners(out, &services.overview.services)?;
+    }
+    faults.iter().try_for_each(|faults| show_faults(out, "faults", faults))?;
     let warnings = fencing_warnings(fencing);
     if !warnings.is_empty() || out.is_json() {
         out.lines("warnings", warnings.into_iter())?;
     }
-    faults.iter().try_for_each(|faults| show_faults(out, "faults", faults))?;
-    out.field("device", escape(device.as_os_str().as_encoded_bytes()))?;
-    if let Some(memory) = services.memory() {
-        let [resident, cache] = [memory.resident_bytes, memory.cache_bytes].map(human_bytes);
-        out.field(
-            "memory_bytes",
-            Explained(memory.resident_bytes, format!("{resident}, with a cache of up to {cache}")),
-        )?;
-        out.field("cached_inodes", Explained(memory.inodes, format!("budget {}", memory.inodes_max)))?;
-    }
     match report {
-        Ok(Some(nodes)) => show_nodes(out, nodes, roster, fencing.dead_after_ms)?,
+        Ok(Some(nodes)) => {
+            show_fencing(out, &nodes.fencing)?;
+            show_last_scrub(out, services.last_scrub())?;
+            show_membership(out, nodes, fencing.dead_after_ms)?;
+        }
         Ok(None) => out.field("shared", Explained(false, "the volume has no cluster area".to_owned()))?,
         Err(_) => {}
     }
-    if !services.overview.services.is_empty() || out.is_json() {
-        show_owners(out, &services.overview.services)?;
-    }
+    out.field("device", escape(device.as_os_str().as_encoded_bytes()))?;
+    services.memory().map_or(Ok(()), |memory| show_memory(out, memory))?;
     out.end().map(|()| summarize(&problems, &healthy).0)
+}
+
+fn show_last_scrub(out: &mut Printer<impl Write>, scrub: Option<&LastScrub>) -> io::Result<()> {
+    match out.is_json() {
+        true => out.field("last_scrub", serde_json::to_value(scrub)?),
+        false => out.field("last_scrub", scrub.map_or_else(|| "none on record".to_owned(), scrub::describe)),
+    }
+}
+
+fn show_memory(out: &mut Printer<impl Write>, memory: Memory) -> io::Result<()> {
+    if out.is_json() {
+        out.field("memory_bytes", memory.resident_bytes)?;
+        return out.field("cached_inodes", memory.inodes);
+    }
+    let [resident, cache] = [memory.resident_bytes, memory.cache_bytes].map(human_bytes);
+    out.field("memory", format!("{resident}; cache up to {cache}; {} of {} inodes", memory.inodes, memory.inodes_max))
+}
+
+fn show_membership(out: &mut Printer<impl Write>, nodes: &Nodes, dead_after_ms: Option<u32>) -> io::Result<()> {
+    show_sharing(out, nodes.is_sole)?;
+    out.field_if("epoch", out.is_json().then_some(nodes.epoch))?;
+    out.field("lease_ms", nodes.lease_ms)?;
+    out.field_if("dead_after_ms", dead_after_ms)
+}
+
+fn show_sharing(out: &mut Printer<impl Write>, is_single: bool) -> io::Result<()> {
+    match is_single {
+        true => out.field("shared", Explained(false, "mounted with -o single".to_owned())),
+        false => out.field_if("shared", out.is_json().then_some(true)),
+    }
 }
 
 /// Does not read the disk, whose loss may have ended the daemon.
@@ -62,7 +95,7 @@ pub(super) fn show_failed(
     problem: impl FnOnce(&str) -> Problem,
 ) -> io::Result<Health> {
     let [location, device] = [mounted_on, device].map(|path| escape(path.as_os_str().as_encoded_bytes()));
-    let problem = problem(&location);
+    let problem = problem(&shell::word(mounted_on));
     let health = problem.health;
     headline(out, &location, &[problem], "")?;
     out.field("device", device)?;
@@ -82,49 +115,42 @@ fn headline(out: &mut Printer<impl Write>, location: &str, problems: &[Problem],
     Ok(())
 }
 
-fn show_nodes(
-    out: &mut Printer<impl Write>,
-    nodes: &Nodes,
-    roster: &Roster,
-    dead_after_ms: Option<u32>,
-) -> io::Result<()> {
-    match nodes.is_sole {
-        true => out.field("shared", Explained(false, "mounted with -o single".to_owned()))?,
-        false => out.field("shared", true)?,
-    }
-    out.field("epoch", nodes.epoch)?;
-    out.field("lease_ms", nodes.lease_ms)?;
-    out.field_if("dead_after_ms", dead_after_ms)?;
-    let local = out.name("here", "local");
-    let age = out.name("silent_ms", "heartbeat age ms");
-    let columns = [("name", 16), ("id", 6), ("state", 10), (local, 5), ("journal", 7), (age, 16), ("version", 7)];
-    let standby = (out.is_json() || !roster.standby.is_empty()).then_some(("standby", 7));
-    out.table("nodes", &columns.into_iter().chain(standby).chain([("addresses", 8)]).collect::<Vec<_>>())?;
-    let members = nodes.nodes.iter().map(|node| (escape(node.name.as_bytes()), Ok(node)));
-    let offline = roster.offline.iter().filter(|_| !out.is_json()).map(|node| (node.name.clone(), Err(node)));
-    let mut rows: Vec<_> = members.chain(offline).collect();
-    rows.sort_by(|a, b| a.0.cmp(&b.0));
-    for (name, node) in rows {
-        let is_standby = roster.standby.contains(&name);
-        let mut row = |cells: [&dyn Show; 7], last: &dyn Show| {
-            let standby = standby.map(|_| &is_standby as &dyn Show);
-            out.row(&cells.into_iter().chain(standby).chain([last]).collect::<Vec<_>>())
+fn show_nodes(out: &mut Printer<impl Write>, nodes: &Nodes, roster: &Roster) -> io::Result<()> {
+    let is_standby = |name: &String| roster.standby.contains(name);
+    let addresses = |node: &NodeStatus| Value::from_iter(node.addresses.iter().map(ToString::to_string));
+    if out.is_json() {
+        let row = |node: &NodeStatus| {
+            let name = escape(node.name.as_bytes());
+            let version = roster.versions.get(&node.id).cloned();
+            let state = [state_words(node.state).0.into(), node.is_asked.into(), is_standby(&name).into()];
+            let rest = [node.journal.into(), node.silent_ms.into(), version.into(), addresses(node)];
+            [name.into(), node.id.clone().into()].into_iter().chain(state).chain(rest).collect()
         };
-        match node {
-            Ok(node) => {
-                let addresses: Vec<String> = node.addresses.iter().map(ToString::to_string).collect();
-                let (json, text) = state_words(node.state);
-                let version = roster.versions.get(&node.id).cloned();
-                let state = Worded(json, text);
-                row([&name, &node.id, &state, &node.is_asked, &node.journal, &node.silent_ms, &version], &addresses)?;
-            }
-            Err(node) => row([&name, &"-", &"offline", &false, &"-", &"-", &node.version], &note(node))?,
-        }
+        let keys = ["name", "id", "state", "here", "standby", "journal", "silent_ms", "version", "addresses"];
+        out.fitted_table("nodes", &keys, &nodes.nodes.iter().map(row).collect::<Vec<_>>())?;
+        return show_offline(out, roster);
     }
-    out.end()?;
-    show_offline(out, roster)?;
-    out.table("fencing", &[("method", 16), (out.name("works", "available"), 9), ("reason", 8)])?;
-    for Fencing { method, problem } in &nodes.fencing {
+    let row = |name: &String, remark: &str, state: &str, version: Option<&String>, last: Value| -> Vec<Value> {
+        let standby = if is_standby(name) { ", standby" } else { "" };
+        vec![format!("{name}{remark}").into(), format!("{state}{standby}").into(), version.cloned().into(), last]
+    };
+    let member = |node: &NodeStatus| {
+        let is_unique = nodes.nodes.iter().filter(|other| other.name == node.name).count() == 1;
+        let id = if is_unique { String::new() } else { format!(" {}", node.id) };
+        let remark = if node.is_asked { format!("{id} (this node)") } else { id };
+        let is_unreachable = node.state == NodeState::Member && !node.is_heard;
+        let state = if is_unreachable { "unreachable" } else { state_words(node.state).1 };
+        row(&escape(node.name.as_bytes()), &remark, state, roster.versions.get(&node.id), addresses(node))
+    };
+    let offline = |node: &Offline| row(&node.name, "", "offline", Some(&node.version), note(node).into());
+    let mut rows: Vec<_> = nodes.nodes.iter().map(member).chain(roster.offline.iter().map(offline)).collect();
+    rows.sort_by_key(|row| row.first().map(Show::text));
+    out.fitted_table("nodes", &["name", "state", "version", "addresses"], &rows)
+}
+
+fn show_fencing(out: &mut Printer<impl Write>, methods: &[Fencing]) -> io::Result<()> {
+    out.table("fencing", &[("method", 11), (out.name("works", "available"), 9), ("reason", 8)])?;
+    for Fencing { method, problem } in methods {
         let reason = problem.as_deref().map(|text| text.strip_prefix(&format!("{method}: ")).unwrap_or(text));
         out.row(&[method, &problem.is_none(), &escape(reason.unwrap_or_default().as_bytes())])?;
     }
@@ -157,11 +183,8 @@ pub(super) fn show_disk(out: &mut Printer<impl Write>, status: &DiskStatus) -> i
 }
 
 fn show_disk_nodes(out: &mut Printer<impl Write>, status: &DiskStatus, survey: &Survey) -> io::Result<()> {
-    match status.nodes.iter().any(|node| node.is_live() && node.descriptor.is_sole) {
-        true => out.field("shared", Explained(false, "mounted with -o single".to_owned()))?,
-        false => out.field("shared", true)?,
-    }
-    out.field("epoch", survey.epoch().map_or(0, |epoch| epoch.number))?;
+    show_sharing(out, status.nodes.iter().any(|node| node.is_live() && node.descriptor.is_sole))?;
+    out.field_if("epoch", out.is_json().then(|| survey.epoch().map_or(0, |epoch| epoch.number)))?;
     out.field_if("lease_ms", survey.epoch().map(|epoch| epoch.lease.as_ms()))?;
     out.table("nodes", &[("name", 16), ("id", 6), ("state", 10), ("heartbeat", 9), ("version", 7), ("addresses", 0)])?;
     for node in &status.nodes {
@@ -228,9 +251,7 @@ pub(crate) fn show_faults(out: &mut Printer<impl Write>, key: &str, faults: &Fau
 
 #[cfg(test)]
 mod tests {
-    use fuse_mount::control::{NodeState, NodeStatus};
     use inspect::health::mount::Report;
-    use serde_json::Value;
 
     use super::*;
     use crate::output::Format;

@@ -7,10 +7,9 @@ use std::time::Duration;
 
 use anyhow::anyhow;
 use monitor::{CachedQuery, Health};
-use ratatui::text::Span;
 
-use super::Status;
-use crate::output::Printer;
+use super::{Status, terminal};
+use crate::output::{Format, Printer};
 
 const TIMEOUT: Duration = Duration::from_secs(10);
 /// Reading the status from a device takes up to one lease, and a lease can be a minute.
@@ -46,14 +45,16 @@ pub(super) fn once(status: Status) -> anyhow::Result<ExitCode> {
             );
         }
     })?;
+    let format = status.format;
     let (output, code, _) = reporter(status, PLAIN_TIMEOUT)().map_err(|error| anyhow!(error))?;
-    io::stdout().write_all(&output)?;
+    print(&output, format, false)?;
     Ok(code)
 }
 
 pub(super) fn check(status: Status) -> anyhow::Result<ExitCode> {
+    let format = status.format;
     let (output, _, worst) = reporter(status, TIMEOUT)().map_err(|error| anyhow!(error))?;
-    io::stdout().write_all(&output)?;
+    print(&output, format, false)?;
     Ok(if worst == Some(Health::Healthy) { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
@@ -69,10 +70,7 @@ pub(super) fn repeat(status: Status) -> anyhow::Result<ExitCode> {
             stdout.write_all(CLEAR_SCREEN)?;
         }
         match outcome {
-            Ok((output, ..)) => match screen.filter(|size| size.ws_col > 0 && size.ws_row > 1) {
-                Some(size) => write!(stdout, "{}", clip(&String::from_utf8_lossy(&output), size.ws_col, size.ws_row))?,
-                None => stdout.write_all(&output)?,
-            },
+            Ok((output, ..)) => print(&output, format, true)?,
             Err(error) => {
                 let mut out = Printer::new(format);
                 out.field("error", error)?;
@@ -84,23 +82,18 @@ pub(super) fn repeat(status: Status) -> anyhow::Result<ExitCode> {
     }
 }
 
-/// The first lines of `text` that fit on a screen, when wrapped, with the cursor below them.
-fn clip(text: &str, columns: u16, rows: u16) -> String {
-    let mut used = 0;
-    let fits = |line: &&str| {
-        used += Span::raw(line.trim_end()).width().div_ceil(columns.into()).max(1);
-        used < usize::from(rows)
-    };
-    text.split_inclusive('\n').take_while(fits).collect()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_long_report_keeps_its_first_lines_on_the_screen() {
-        let clipped = [2, 4, 5, 9].map(|rows| clip("ab\n\n12345\nz\n", 4, rows));
-        assert_eq!(clipped, ["ab\n", "ab\n\n", "ab\n\n12345\n", "ab\n\n12345\nz\n"]);
+/// Prints a report: unchanged into a file or a pipe, and laid out on a terminal. `is_clipped`: only the lines that fit
+/// on the screen.
+fn print(output: &[u8], format: Format, is_clipped: bool) -> io::Result<()> {
+    let mut stdout = io::stdout();
+    let screen = rustix::termios::tcgetwinsize(&stdout).ok().filter(|size| !format.json && size.ws_col > 0);
+    let Some(screen) = screen else { return stdout.write_all(output) };
+    let mut lines = terminal::wrap(&String::from_utf8_lossy(output), screen.ws_col.into());
+    if is_clipped && screen.ws_row > 1 {
+        terminal::clip(&mut lines, screen.ws_col.into(), screen.ws_row.into());
     }
+    let has_colour = std::env::var_os("NO_COLOR").is_none() && std::env::var("TERM").is_ok_and(|term| term != "dumb");
+    lines
+        .into_iter()
+        .try_for_each(|line| writeln!(stdout, "{}", if has_colour { terminal::colour(line) } else { line }))
 }

@@ -6,7 +6,7 @@ use std::process::{Command, Stdio};
 use fs_core::quota::{QuotaId, QuotaKind};
 
 /// The names in `/etc/passwd` and `/etc/group`. Other names are looked up individually with getent(1).
-pub(super) struct Names(BTreeMap<QuotaId, String>);
+pub(crate) struct Names(BTreeMap<QuotaId, String>);
 
 /// The name and ID in a line of passwd(5) or group(5). Both formats have them in the same fields.
 fn parse(line: &str) -> Option<(&str, u32)> {
@@ -23,7 +23,7 @@ const fn database(kind: QuotaKind) -> &'static str {
 }
 
 impl Names {
-    pub(super) fn read() -> Self {
+    pub(crate) fn read() -> Self {
         let mut names = BTreeMap::new();
         for kind in [QuotaKind::User, QuotaKind::Group] {
             let text = std::fs::read(format!("/etc/{}", database(kind))).unwrap_or_default();
@@ -34,12 +34,12 @@ impl Names {
         Self(names)
     }
 
-    pub(super) fn name(&self, id: QuotaId) -> Option<String> {
+    pub(crate) fn name(&self, id: QuotaId) -> Option<String> {
         self.0.get(&id).cloned()
     }
 
     /// The quota ID for `text`, which is a number or a name.
-    pub(super) fn id(&self, kind: QuotaKind, text: &str) -> anyhow::Result<QuotaId> {
+    pub(crate) fn id(&self, kind: QuotaKind, text: &str) -> anyhow::Result<QuotaId> {
         if let Ok(id) = text.parse() {
             return Ok(QuotaId { kind, id });
         }

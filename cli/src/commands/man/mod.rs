@@ -1,5 +1,7 @@
 //! `lunfs man`: manual pages, made from the same descriptions as `--help`.
 
+mod examples;
+
 use std::fs;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
@@ -62,19 +64,20 @@ pub(crate) fn write_all(dir: &Path) -> anyhow::Result<Vec<PathBuf>> {
 
 /// The name and text of every page: one for `lunfs`, and one for each command.
 pub(crate) fn pages() -> Vec<(String, Vec<u8>)> {
-    let mut pages = vec![("lunfs".to_owned(), render(super::lunfs()))];
+    let mut pages = vec![("lunfs".to_owned(), render(super::lunfs(), ""))];
     for command in COMMANDS {
         let name = page_name(command);
         let description = command.called.first().map_or_else(
             || command.clap(command.name).display_name(&name).bin_name(format!("lunfs {}", command.name)),
             |name| command.clap(name),
         );
-        pages.push((name, render(description)));
+        pages.push((name, render(description, command.name)));
     }
     pages
 }
 
-fn render(mut command: clap::Command) -> Vec<u8> {
+/// `name` is that of the subcommand, or empty for `lunfs` itself.
+fn render(mut command: clap::Command, name: &str) -> Vec<u8> {
     command.build();
     let commands = commands_section(&command);
     let page = Page::new(command).section(SECTION).manual("lunfs");
@@ -86,11 +89,28 @@ fn render(mut command: clap::Command) -> Vec<u8> {
         page.render_description_section(&mut text)?;
         page.render_options_section(&mut text)?;
         commands.to_writer(&mut text)?;
+        closing_sections(name).to_writer(&mut text)?;
         page.render_version_section(&mut text)
     };
     // Writing into memory cannot fail.
     let _ = parts();
     text
+}
+
+/// The examples of a command, and the reference to the manual.
+fn closing_sections(name: &str) -> Roff {
+    let mut sections = Roff::new();
+    for (index, (purpose, line)) in examples::of(name).enumerate() {
+        if index == 0 {
+            sections.control("SH", ["EXAMPLES"]);
+        }
+        sections.control("PP", []).text([roman(format!("{purpose}:"))]);
+        sections.control("RS", []).control("nf", []).text([bold(line)]).control("fi", []).control("RE", []);
+    }
+    let parent = if name.is_empty() { String::new() } else { format!("lunfs({SECTION}). ") };
+    sections.control("SH", ["SEE ALSO"]);
+    sections.text([roman(format!("{parent}The manual starts at /usr/share/doc/lunfs/manual/README.md."))]);
+    sections
 }
 
 /// The commands below `command`: references to their pages, or else their full descriptions.
