@@ -41,7 +41,7 @@ def parse():
     parser.add_argument("--log", type=Path, help="save the daemons' log here")
     modes = parser.add_mutually_exclusive_group()
     modes.add_argument("--recipe", choices=RECIPES, help="test a recipe of the manual instead")
-    modes.add_argument("--figures", action="store_true", help="print the table of docs/manual/incidents.md")
+    modes.add_argument("--figures", action="store_true", help="measure the table of docs/manual/incidents.md")
     modes.add_argument("plans", nargs="*", default=[], type=parse_plan, metavar="PLAN", help="default: from the seed")
     if parser.parse_args().figures:
         parser.set_defaults(**figures.OPTIONS, plans=figures.plans())
