@@ -42,7 +42,7 @@ TESTS = {
     "service-bulk-jobs": "incidents::bulk_jobs",
     "service-recipes": "incidents",
     "service-mounts": """csi_driver monitoring service_addresses service_database service_operations
-        service_supervision service_units services""",
+        operator_questions service_supervision service_units services""",
     "files-model": "one_node operations reference_model",
     "files-calls": """directory_quotas file_handles file_ranges inode_flags limits linux_calls pjdfstest posix_model
         privileges quotas xattrs""",

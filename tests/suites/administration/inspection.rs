@@ -64,7 +64,8 @@ fn adopted_without_pointer(scratch: &Scratch) -> Volume {
     lunfs("adopt", &image, &[]).ok();
     let volume = Volume::existing(image.clone());
     let mount = Mount::new(&volume, &scratch.path("mnt"), "node=first");
-    wait_for_area(&image, |area| area["event_log_entries"] != 0);
+    // The first entry is that of `lunfs adopt`.
+    wait_for_area(&image, |area| area["event_log_entries"].as_u64() > Some(1));
     mount.umount();
     assert_eq!(json(&lunfs("debug", &image, &["area", "--json"]).ok())["pointer"], "valid");
     write(&image, POINTER_BYTES, &[0; 4096]);

@@ -14,6 +14,7 @@ mod journal_log;
 mod label_and_trim;
 mod monitoring;
 mod mount_options;
+mod operator_questions;
 mod transports;
 mod uuid_command;
 mod wrong_uses;

@@ -446,6 +446,9 @@ fn the_page_shows_names_as_text_and_a_killed_node_without_a_reload() {
     drop(far);
     eventually("the dead node is shown", || browser.text("#health").contains("web3 failed and cannot be fenced"));
     assert!(browser.text("#nodes").contains("unfenced") && browser.text("#health").contains("--confirm-dead"));
+    let copied = "document.querySelector('.command button').click(), String(getSelection()).trim()";
+    assert_eq!(browser.evaluate(copied), format!("lunfs evict {} web3 --confirm-dead", a.dir().display()));
+    assert_eq!(browser.evaluate("document.querySelector('#events').getBoundingClientRect().top < innerHeight"), true);
     eventually("its eviction is shown", || browser.text("#events").contains("web3 was evicted"));
     browser.resize(360, 800);
     assert_eq!(browser.evaluate("document.documentElement.scrollWidth <= document.documentElement.clientWidth"), true);

@@ -244,3 +244,44 @@ fn signals_and_limits_do_not_depend_on_the_process_that_mounted() {
         "$1" umount mnt"#;
     assert_eq!(bash(script, [need::lunfs(), scratch.dir()]).ok().stdout, "SigBlk:\nSigIgn:\nunlimited\n8388608\n");
 }
+
+#[test]
+fn a_restart_stays_on_its_node_and_includes_the_dependents() {
+    let site = Site::new("service-restart", 2);
+    site.apply(&(site.table("db", "") + &site.table("web", "after = 'db'")), &[]).ok();
+    site.cluster.command("move", 0, &["db", "node1"]).ok();
+    site.cluster.command("unmove", 0, &["db"]).ok();
+    site.log();
+    site.cluster.command("restart", 0, &["web"]).ok();
+    assert_eq!(site.log(), format!("stop web node1, {}", started(&["web"], 1)));
+    site.cluster.command("restart", 1, &["db"]).ok();
+    assert_eq!(site.log(), moved(1, 1));
+    site.cluster.command("disable", 0, &["web"]).ok();
+    assert!(site.cluster.command("restart", 0, &["web"]).status_is(&[1]).stderr.contains("is disabled"));
+    assert_eq!(site.log(), "stop web node1");
+    site.cluster.end();
+}
+
+#[test]
+fn a_mistyped_setting_stops_no_service() {
+    let site = Site::new("service-typo", 2);
+    site.apply(&(site.table("db", "nodes = 'node0'") + &site.table("idle", "enabled = false")), &[]).ok();
+    site.log();
+    for (option, value, error) in [
+        ("--nodes", "node0 node1", "separate the nodes with commas"),
+        ("--nodes", "node0,node1;node2", "separate the nodes with commas"),
+        ("--nodes", "node0,Node1", "case-sensitive"),
+        ("--nodes", "nod0", "would stop"),
+        ("--after", "idle", "would stop"),
+        ("--env", "PATH=/nowhere", "is not found"),
+    ] {
+        let refused = site.cluster.command("set", 0, &["db", option, value]).status_is(&[1]);
+        assert!(refused.stderr.contains(error), "{}", refused.text());
+    }
+    assert!(site.apply(&site.table("db", "nodes = 'nod0'"), &[]).status_is(&[1]).stderr.contains("would stop"));
+    site.cluster.command("set", 0, &["db", "--nodes", "node0,later"]).ok();
+    assert_eq!(site.log(), "");
+    site.cluster.command("set", 0, &["db", "--nodes", "later", "--force"]).ok();
+    assert_eq!(site.log(), "stop db node0");
+    site.cluster.end();
+}

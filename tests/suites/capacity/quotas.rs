@@ -150,7 +150,7 @@ fn reaching_a_warning_level_or_a_limit_is_logged_once() {
         let dir = mount.dir();
         quota(dir, "set --user 1000 --limit 1M --warn 512K").ok();
         as_user(dir, "head -c 500K /dev/zero > a").ok();
-        assert!(!mount.log().contains("user 1000"), "{}", mount.log());
+        assert!(!mount.log().replace("--user 1000", "").contains("user 1000"), "{}", mount.log());
         as_user(dir, "for i in 1 2 3; do head -c 20K /dev/zero > $i; done").ok();
         for _ in 0..3 {
             assert_refused(&as_user(dir, "head -c 1M /dev/zero >> a"));

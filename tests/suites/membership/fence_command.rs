@@ -157,6 +157,36 @@ fn an_agent_is_added_without_a_remount_and_really_fences() {
     machines.volume.assert_clean();
 }
 
+#[test]
+fn an_agent_that_passes_its_probe_and_fails_to_fence_is_reported_until_it_is_set_up_again() {
+    let _watchdog = Watchdog::minutes("a failing agent", 5);
+    let machines = Machines::new("fence-failing", 2);
+    let (_, agent) = install_agent(&machines.scratch);
+    let [_survivor, mut victim] = [0, 1].map(|node| machines.mount_in_foreground(node, "lease=1"));
+    (0..2).for_each(|node| drop(machines.fence(node, "set", &[&agent]).ok()));
+    machines.wait_for_coverage(0, 2, "fence agent");
+    std::fs::write(machines.scratch.path("refuse"), "").unwrap();
+    victim.kill();
+    until("node0 is blocked", WAIT_MAX, || machines.status(0).contains("BLOCKED"));
+    let is_available = || {
+        let methods = machines.show(0)["methods"].as_array().unwrap().clone();
+        methods.into_iter().find(|it| it["method"] == "fence agent").unwrap()["available"] == true
+    };
+    until("the agent counts as unavailable", WAIT_MAX, || !is_available());
+    for command in ["status", "doctor", "report"] {
+        let text = machines.lunfs(0, &[command, &machines.dir()]).stdout;
+        assert!(
+            text.contains("could not fence node1") && text.contains(" refused") && !text.contains(SECRET),
+            "{text}"
+        );
+    }
+    machines.lunfs(0, &["evict", &machines.dir(), "node1", "--confirm-dead"]).ok();
+    assert!(!is_available());
+    machines.fence(0, "set", &[&agent]).ok();
+    assert!(is_available());
+    machines.unmount(0);
+}
+
 /// Starting a saved guest would resume its writes.
 #[test]
 fn a_machine_that_was_already_off_is_fenced_and_stays_off() {
@@ -258,6 +288,8 @@ fn a_test_reveals_an_agent_that_fails_or_misses_and_the_victim_returns() {
         until("both nodes are healthy", WAIT_MAX, || machines.status(0).contains("HEALTHY, 2 nodes"));
         assert_contains(&machines.fence(0, "test", &["node1", "--yes"]).status_is(&[1]).stderr, reason);
         std::fs::remove_file(machines.scratch.path("refuse")).ok();
+        // This ends the report of the failed attempt.
+        machines.fence(0, "set", &[&agent]).ok();
         let is_back = || std::fs::read_to_string(machines.file(1, "file")).is_ok_and(|text| text == "synced");
         until("node1 has mounted again", WAIT_MAX, || is_back() && machines.status(1).contains("HEALTHY, 2 nodes"));
     }

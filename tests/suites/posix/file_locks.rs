@@ -101,8 +101,11 @@ fn file_locks_apply_on_all_nodes() {
         let call = if how == "flock" { "flock" } else { "fcntl" };
         until("both are listed as waiting", Duration::from_secs(60), || {
             let listed = run(need::lunfs(), ["locks".as_ref(), nodes.dir(1).as_os_str()]).ok().stdout;
-            listed.lines().filter(|line| line.contains(call) && line.trim_end().ends_with("yes")).count() == 2
+            listed.lines().filter(|line| line.contains(call) && line.contains(" waits ")).count() == 2
         });
+        let listed = run(need::lunfs(), ["locks".as_ref(), nodes.dir(2).as_os_str()]).ok().stdout;
+        let holders: Vec<&str> = listed.lines().filter(|line| line.contains(" holds ")).collect();
+        assert!(matches!(holders[..], [line] if line.contains("node0") && line.ends_with("/file")), "{listed}");
         // A waiting process can be killed.
         third.kill();
         first.end();

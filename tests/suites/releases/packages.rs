@@ -60,6 +60,12 @@ fn the_three_packages_have_the_same_files_and_pass_lintian() {
         done
         test -z "$(find deb -xtype l)"
         test -s deb/usr/share/bash-completion/completions/lunfs
+        zgrep -q EXAMPLES deb/usr/share/man/man8/lunfs-service.8.gz
+        test -s deb/usr/lib/systemd/system/lunfs-scrub@.timer
+        test -s deb/usr/share/doc/lunfs/manual/README.md
+        find deb/usr/share/doc -name '*.md' | while read -r page; do
+            { grep -oP '\]\(\K(?!https?:)[^)#]+' "$page" || true; } | while read -r link; do test -e "${page%/*}/$link"; done
+        done
         xmllint --noout deb/usr/lib/firewalld/services/lunfs.xml
         "#,
     );

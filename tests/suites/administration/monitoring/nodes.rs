@@ -65,8 +65,7 @@ fn absent_nodes_stay_listed_until_they_return_or_are_forgotten() {
     await_listing(a.dir(), json!(["degraded", ["a member"], ["b unmounted", "c failed"]]));
     let text = lunfs(&[&"status", &"--check", &a.dir()]).status_is(&[1]).stdout;
     assert!(
-        text.contains("lunfs forget")
-            && text.lines().any(|line| line.split_whitespace().take(3).eq(["c", "-", "offline"])),
+        text.contains("lunfs forget") && text.lines().any(|line| line.split_whitespace().take(2).eq(["c", "offline"])),
         "{text}"
     );
     await_health(port, 200, "degraded");
@@ -101,7 +100,7 @@ fn the_event_program_gets_events_in_order_and_delays_nothing() {
     let a = Mount::foreground_of(&wrapper, &site.volume, &site.scratch.path("a"), "node=a,services");
     site.mount("b", "rw").kill();
     await_listing(a.dir(), json!(["degraded", ["a member"], ["b failed"]]));
-    eventually("the program outlasts its time limit", || a.log().contains("killed after 10 s: stuck"));
+    eventually("the program outlasts its time limit", || a.log().contains(r#"killed after 10 s output="stuck""#));
     let is_notified = |expected: &[&str]| {
         let notified = site.read("notified");
         let mut lines = notified.lines().map(str::trim);
