@@ -217,7 +217,7 @@ mod tests {
         for part in [
             "[no reply for 3 s] /m: UNKNOWN, 1 node; 50 B free",
             "directory/hot",
-            "a (EX)",
+            "a (write)",
             "b 50% (for 2.5 s)",
             "12.0",
         ] {
