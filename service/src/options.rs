@@ -134,6 +134,21 @@ impl Spec {
         self.options.validate(&self.definition)
     }
 
+    /// Whether both need the same programs and user on a host.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn has_same_needs(&self, other: &Self) -> bool {
+        let needs = |Self { definition, options }: &Self| {
+            (
+                definition.program.clone(),
+                definition.check.clone(),
+                options.user.clone(),
+                options.env.get("PATH").cloned(),
+            )
+        };
+        needs(self) == needs(other)
+    }
+
     /// Whether an instance that was started as `self` must be restarted to become `next`.
     pub(crate) fn needs_restart_for(&self, next: &Self) -> bool {
         let old = &self.definition;

@@ -144,8 +144,12 @@ impl Admin {
     #[doc(hidden)]
     pub async fn plan(&self, edit: &Edit) -> Result<Plan, Rejection> {
         let Draft { previous, next, discarded, view } = &self.draft(edit).await?;
-        let review = async |definition: &Definition| {
-            (Some(definition.name.clone()), self.review_service(definition, previous, view).await)
+        let review = async |new: &Service| {
+            let mut review = self.review_service(&new.definition, previous, view).await;
+            // No other host is examined, so this one must meet the new needs of a service that may be running.
+            let old = previous.service(&new.definition.name).filter(|old| old.enabled);
+            review.is_candidate |= old.is_some_and(|old| !previous.spec(old).has_same_needs(&next.spec(new)));
+            (Some(new.definition.name.clone()), review)
         };
         let is_changed = |new: &&Service| {
             let old = previous.service(&new.definition.name);
@@ -153,7 +157,7 @@ impl Admin {
                 old.definition != new.definition || previous.spec(old).needs_restart_for(&next.spec(new))
             })
         };
-        let changed = next.services.iter().filter(is_changed).map(|service| &service.definition);
+        let changed = next.services.iter().filter(is_changed);
         let mut reviews = join_all(changed.map(review).collect::<Vec<_>>()).await;
         match edit {
             Edit::Standby { node, .. } => reviews.push((None, self.review_standby(node, previous, next, view).await)),

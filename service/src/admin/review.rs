@@ -23,7 +23,7 @@ pub struct Review {
     pub objections: Vec<String>,
     /// Findings that may be intended.
     pub warnings: Vec<String>,
-    /// This node may run the service, so its host must meet the service's needs.
+    /// This host must meet the service's needs, because it may run the service or stands in for the one that does.
     pub is_candidate: bool,
 }
 

@@ -182,15 +182,7 @@ impl Set {
         }
         self.settings.apply_to(&mut new);
         new.validate()?;
-        let needs = |Spec { definition, options, .. }: &Spec| {
-            (
-                definition.check.clone(),
-                definition.program.clone(),
-                options.user.clone(),
-                options.env.get("PATH").cloned(),
-            )
-        };
-        let checked = if needs(&old) == needs(&new) { vec![] } else { vec![&new] };
+        let checked = if old.has_same_needs(&new) { vec![] } else { vec![&new] };
         let edit = Edit::Set { old: Box::new(old), new: Box::new(new.clone()) };
         review::enforce(client::submit(&daemon, &edit, true)??.reviews, &checked, &|_| String::new(), self.force)?;
         self.service.edit(&daemon, &edit)
