@@ -113,6 +113,25 @@ pub fn fencing_warnings(fencing: &FenceReport) -> Vec<String> {
     warnings.map(|warning| escape(warning.as_bytes())).collect()
 }
 
+/// A warning for each node that a service lists although it is neither mounted nor offline, as after a typing error.
+#[doc(hidden)]
+#[must_use]
+pub fn unknown_node_warnings(Replies { report, services, roster, .. }: &Replies) -> Vec<String> {
+    let Ok(Some(nodes)) = report else { return Vec::new() };
+    let mut warnings = Vec::new();
+    for definition in services.overview.services.iter().map(|item| &item.report.service.definition) {
+        let unmounted = definition.nodes.iter().filter(|name| nodes.nodes.iter().all(|node| node.name != **name));
+        let unknown = unmounted.map(|name| escape(name.as_bytes()));
+        warnings.extend(unknown.filter(|name| roster.offline.iter().all(|node| node.name != *name)).map(|name| {
+            format!(
+                "Service {} lists {name}, which is not a node of this volume, so it cannot move there.",
+                definition.name
+            )
+        }));
+    }
+    warnings
+}
+
 pub fn hung() -> Problem {
     let monitor::Status { health, summary, problems, .. } = monitor::Status::unresponsive();
     let detail = format!("The nodes, services and faults are unknown. {}", problems.concat());

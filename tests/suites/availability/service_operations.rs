@@ -279,7 +279,10 @@ fn a_mistyped_setting_stops_no_service() {
         assert!(refused.stderr.contains(error), "{}", refused.text());
     }
     assert!(site.apply(&site.table("db", "nodes = 'nod0'"), &[]).status_is(&[1]).stderr.contains("would stop"));
+    let elsewhere = site.cluster.command("set", 1, &["db", "--", "no-such-program"]).status_is(&[1]);
+    assert!(elsewhere.stderr.contains("Nothing was changed"), "{}", elsewhere.text());
     site.cluster.command("set", 0, &["db", "--nodes", "node0,later"]).ok();
+    assert!(site.lunfs("status", "--check").ok().stdout.contains("lists later, which is not a node"));
     assert_eq!(site.log(), "");
     site.cluster.command("set", 0, &["db", "--nodes", "later", "--force"]).ok();
     assert_eq!(site.log(), "stop db node0");

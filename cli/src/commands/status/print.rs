@@ -11,7 +11,7 @@ use fuse_mount::control::symptoms::{LastScrub, Memory};
 use fuse_mount::control::{Fencing, NodeState, NodeStatus, Nodes};
 use inspect::cluster_area;
 use inspect::health::disk::DiskStatus;
-use inspect::health::mount::{Replies, assess, fencing_warnings, state_words};
+use inspect::health::mount::{Replies, assess, fencing_warnings, state_words, unknown_node_warnings};
 use inspect::health::{Problem, summarize};
 use inspect::presence::Presence;
 use inspect::text::date;
@@ -39,7 +39,7 @@ pub(super) fn show_mount(
         show_owners(out, &services.overview.services)?;
     }
     faults.iter().try_for_each(|faults| show_faults(out, "faults", faults))?;
-    let warnings = fencing_warnings(fencing);
+    let warnings = [unknown_node_warnings(replies), fencing_warnings(fencing)].concat();
     if !warnings.is_empty() || out.is_json() {
         out.lines("warnings", warnings.into_iter())?;
     }
