@@ -3,6 +3,8 @@
 use monitor::{Health, Part};
 use ratatui::text::Span;
 
+const FIRST_DETAIL: &str = "  fencing:";
+
 fn width(text: &str) -> usize {
     Span::raw(text).width()
 }
@@ -62,6 +64,19 @@ fn shorten(row: &str, columns: usize) -> String {
         kept = start;
     }
     if kept == row { row.to_owned() } else { format!("{kept} …") }
+}
+
+/// Drops the details of each volume, which start at its fencing methods, if they would scroll its health off the screen.
+pub(super) fn drop_details(lines: &mut Vec<String>, rows: usize) {
+    if lines.len() < rows || !lines.iter().any(|line| line == FIRST_DETAIL) {
+        return;
+    }
+    let mut is_detail = false;
+    lines.retain(|line| {
+        is_detail = line == FIRST_DETAIL || is_detail && line.starts_with(' ');
+        !is_detail
+    });
+    lines.push("For the details that do not fit: lunfs status | less".to_owned());
 }
 
 /// Keeps the first lines that fit on a screen with the cursor below them.
@@ -130,6 +145,18 @@ mod tests {
             lines.len()
         });
         assert_eq!(kept, [1, 2, 3, 4]);
+    }
+
+    #[test]
+    fn details_give_way_only_on_a_screen_that_is_too_short() {
+        let report = ["/a: HEALTHY", "  nodes:", "  fencing:", "  device", "/b: HEALTHY", "  fencing:"];
+        let [short, tall] = [6, 7].map(|rows| {
+            let mut lines = report.map(String::from).to_vec();
+            drop_details(&mut lines, rows);
+            lines
+        });
+        assert_eq!(tall, report);
+        assert!(short.len() == 4 && short[..3] == ["/a: HEALTHY", "  nodes:", "/b: HEALTHY"], "{short:?}");
     }
 
     #[test]

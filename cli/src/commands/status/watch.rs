@@ -91,6 +91,8 @@ fn print(output: &[u8], format: Format, is_clipped: bool) -> io::Result<()> {
     let mut lines = terminal::wrap(&String::from_utf8_lossy(output), screen.ws_col.into());
     if is_clipped && screen.ws_row > 1 {
         terminal::clip(&mut lines, screen.ws_col.into(), screen.ws_row.into());
+    } else if screen.ws_row > 1 {
+        terminal::drop_details(&mut lines, screen.ws_row.into());
     }
     let has_colour = std::env::var_os("NO_COLOR").is_none() && std::env::var("TERM").is_ok_and(|term| term != "dumb");
     lines
