@@ -5,6 +5,7 @@ use std::path::Path;
 use cluster::area::Area;
 use cluster::area::descriptor::Fences;
 use cluster::id::Span;
+use control::fence::FenceReport;
 use mounts::client::Daemon;
 use node::linux::fence::methods::{COULD_NOT_FENCE, SILENCE_WARNING, agent_warning, watchdog_warning};
 
@@ -26,7 +27,8 @@ pub(super) async fn check(
     if live.is_empty() {
         return Ok(vec![Finding::skipped(CHECK, "Fencing methods are probed at mount, and no node is mounted.")]);
     }
-    let local = daemon.and_then(|daemon| daemon.fencing().ok()).unwrap_or_default().methods;
+    let FenceReport { methods: local, policy, .. } =
+        daemon.and_then(|daemon| daemon.fencing().ok()).unwrap_or_default();
     let trusts_silence = area.policy().await?.policy.silence || local.iter().any(|found| found.method == "silence");
     let assess = |node: &&Node| {
         let name = label(node);
@@ -70,7 +72,11 @@ pub(super) async fn check(
         .filter(|(method, problem)| ["fence agent", "watchdog"].contains(method) || problem.contains(COULD_NOT_FENCE));
     let broken = broken.map(|(_, problem)| {
         let detail = format!("A method does not work on this node: {}", escape(problem.as_bytes()));
-        Finding::problem(CHECK, detail, format!("Fix the cause, and run: lunfs fence set {} METHOD...", text(path)))
+        Finding::problem(
+            CHECK,
+            detail,
+            format!("Fix the cause, and run: lunfs fence set {} {}", text(path), policy.join(" ")),
+        )
     });
     Ok(broken.chain(live.iter().map(assess)).collect())
 }
