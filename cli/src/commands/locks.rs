@@ -71,7 +71,10 @@ impl Run for LocksCommand {
             show_contention(&mut out, &contention.locks)?;
             return out.finish();
         }
-        let daemon = source::daemon_of(self.spec.as_deref())?;
+        let daemon = source::daemon_of(self.spec.as_deref()).map_err(|error| match self.spec.as_deref() {
+            Some(spec) if locate(spec, None).is_ok() => error.context("for the locks of one file, use --path"),
+            _ => error,
+        })?;
         if self.top {
             show_contention(&mut out, &source::contention(&daemon, None)?.locks)?;
             return out.finish();
