@@ -19,11 +19,11 @@ WantedBy=timers.target
 
 /// The name and the text of each unit.
 pub(crate) fn units(program: &Path) -> [(&'static str, String); 2] {
-    // A condition on the path would make systemd itself wait for a blocked volume.
+    // It has no condition, so a timer for a path that is no mount point fails visibly.
     let service = format!(
         "[Unit]\nDescription=Scrub the lunfs volume on %f if that is due\nDocumentation=man:lunfs-scrub(8)\n\
          After=%i.mount\n\n\
-         [Service]\nType=oneshot\nExecCondition=systemctl --quiet is-active %i.mount\nExecStart={} scrub --older-than 30d %f\n",
+         [Service]\nType=oneshot\nExecStart={} scrub --older-than 30d %f\n",
         super::quoted(program)
     );
     [("lunfs-scrub@.service", service), ("lunfs-scrub@.timer", TIMER.to_owned())]
