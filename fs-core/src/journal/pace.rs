@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use super::log::{DATA_BLOCKS_MAX, Journal};
+use super::log::{DATA_BLOCKS_MAX, Journal, State};
 use super::rate::RequestRate;
 use crate::types::InodeNo;
 
@@ -16,6 +16,8 @@ pub(super) const BATCH_BLOCKS_MIN: usize = 256;
 /// The backlog limit in batches. If another file was synced within [`SYNCING_FOR`], the limit is one batch.
 pub(super) const BACKLOG_BATCHES: usize = 32;
 const SYNCING_FOR: Duration = Duration::from_secs(1);
+/// The backlog limit for scattered data. One call of a peer can wait for several commits of this node.
+const SCATTERED_BACKLOG_TIME: Duration = Duration::from_millis(125);
 /// The fewest writes that a checkpoint keeps in flight, so that it gets its share of a busy disk.
 const CHECKPOINT_DEPTH_MIN: usize = 8;
 /// A batch of fewer requests shows the latency of the disk rather than its rate.
@@ -72,5 +74,13 @@ impl Journal {
     /// Whether the time of a batch depends on the number of its requests, rather than on their size or the latency.
     pub(super) fn shows_request_rate(&self, requests: usize, blocks: usize) -> bool {
         requests >= MEASURED_REQUESTS_MIN && blocks <= requests * self.disk.request_cost_blocks()
+    }
+
+    /// Whether the data that the next commit must write is scattered, and exceeds [`SCATTERED_BACKLOG_TIME`]. Its runs
+    /// are estimated from those of all dirty data.
+    pub(super) fn is_ordered_data_scattered(&self, state: &State) -> bool {
+        let blocks = state.running.ordered.len();
+        let requests = blocks.min(state.dirty_runs.runs());
+        self.shows_request_rate(requests, blocks) && state.pace.rate.time_of(requests) > SCATTERED_BACKLOG_TIME
     }
 }

@@ -106,7 +106,8 @@ impl Journal {
         let state = self.state.lock();
         let ordered = &state.running.ordered;
         let count = state.pace.batch_blocks;
-        if ordered.len() >= count && ordered.len() >= state.pace.backlog_limit(ino, self.env.monotonic()) {
+        let is_many = ordered.len() >= count && ordered.len() >= state.pace.backlog_limit(ino, self.env.monotonic());
+        if is_many || self.is_ordered_data_scattered(&state) {
             return Some(ordered.iter().map(|(addr, ino)| (*addr, *ino)).take(count).collect());
         }
         // An unmount and a demotion must write the dirty data, so it has the time limit of the journal's backlog. At

@@ -196,6 +196,26 @@ fn scattered_data_delays_neither_the_first_commit_nor_the_unmount() {
 }
 
 #[test]
+fn small_files_in_fragmented_space_delay_no_commit() {
+    Clock::run(async |clock| {
+        let node = Node::new(clock, 500).await;
+        let files = node.create_files(FILES, 0).await;
+        for (number, ino) in files.iter().enumerate().skip(1).step_by(2) {
+            node.fs.unlink(node.fs.root(), number.to_string().as_bytes()).await.unwrap();
+            node.fs.forget(*ino, 1);
+        }
+        node.clock.sleep(15 * SECOND).await;
+        let fill = async {
+            for ino in files.iter().step_by(2) {
+                write_all(&node.fs, *ino, 0, &[7; 4000]).await.unwrap();
+            }
+        };
+        let (slowest, _) = node.beside_commits(fill).await;
+        assert!(slowest < SECOND / 2, "a commit took {slowest:?}");
+    });
+}
+
+#[test]
 fn drain_leaves_little_for_the_unmount_although_the_job_continues() {
     Clock::run(async |clock| {
         let node = Node::new(clock, 500).await;
