@@ -45,6 +45,7 @@ elif what == "write":
     while True:
         number += 1
         base.execute("BEGIN IMMEDIATE")
+        locked = time.monotonic()
         base.execute("INSERT INTO commits VALUES (?, ?)", [writer, number])
         for row in range(rows(number)):
             base.execute("INSERT INTO data VALUES (?, ?, ?, ?)", [writer, number, row, payload(writer, number, row)])
@@ -52,7 +53,7 @@ elif what == "write":
         base.execute("COMMIT")
         print(number, flush=True)
         # Who waits for the lock looks only now and then: leaves it free for a moment.
-        time.sleep(0.002)
+        time.sleep(max(0.002, (time.monotonic() - locked) / 10))
 else:
     verdict = base.execute("PRAGMA integrity_check").fetchall()
     assert verdict == [("ok",)], verdict
