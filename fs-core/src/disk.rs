@@ -32,7 +32,7 @@ const READ_BUDGET_BYTES: u32 = 32 << 20;
 /// The same for prefetching. It is separate because a read can wait for a prefetch.
 const PREFETCH_BUDGET_BYTES: u32 = 8 << 20;
 /// The writes that [`Disk::write_sorted`] keeps in flight, and their size.
-const WRITES_MAX: usize = 32;
+pub(crate) const WRITES_MAX: usize = 32;
 const WRITES_MAX_BYTES: usize = 8 << 20;
 /// A network disk transfers about this much for the price of one request: 250 MiB/s at 5,000 IOPS.
 const REQUEST_COST_BYTES: usize = 48 << 10;

@@ -11,6 +11,7 @@ use super::flush::HeaderReason;
 use super::log::{Journal, State};
 use super::owner::Owner;
 use super::runs::BlockRuns;
+use crate::disk::WRITES_MAX;
 use crate::error::FsError;
 use crate::mutants::step_blocks;
 use crate::types::BlockAddr;
@@ -18,7 +19,7 @@ use crate::types::BlockAddr;
 /// How long a batch takes. A commit that frees blocks, a demotion and a change beyond the backlog limit wait for it.
 const BATCH_TIME: Duration = Duration::from_millis(64);
 /// A smaller batch would not keep the disk busy.
-const BATCH_REQUESTS_MIN: usize = 32;
+const BATCH_REQUESTS_MIN: usize = 16;
 const BATCH_BYTES_MAX: usize = 2 << 20;
 
 impl Journal {
@@ -68,7 +69,8 @@ impl Journal {
             batch = self.oldest_blocks(state);
             batch.sorted()
         };
-        self.write_back(select).await?;
+        let depth = self.state.lock().pace.background_depth();
+        self.write_back(select, depth).await?;
         if self.shows_request_rate(batch.runs(), batch.blocks()) {
             // A disk with a write cache does the work only now.
             self.disk.flush().await?;
@@ -114,11 +116,11 @@ impl Journal {
             addrs.sort_unstable();
             addrs
         };
-        self.write_back(select).await
+        self.write_back(select, WRITES_MAX).await
     }
 
     /// Writes those of the selected blocks that await their checkpoint. `select` returns sorted addresses.
-    async fn write_back(&self, select: impl FnOnce(&State) -> Vec<BlockAddr>) -> Result<(), FsError> {
+    async fn write_back(&self, select: impl FnOnce(&State) -> Vec<BlockAddr>, depth: usize) -> Result<(), FsError> {
         let _guard = self.checkpointing.write().await;
         let (mut blocks, flushes): (Vec<_>, Vec<_>) = {
             let state = self.state.lock();
@@ -131,7 +133,6 @@ impl Journal {
         if mutant!(CheckpointForgetsBlock) {
             blocks.pop();
         }
-        let depth = self.state.lock().pace.checkpoint_depth();
         self.disk.write_sorted_within(&blocks, depth).await?;
         let mut state = self.state.lock();
         let state = &mut *state;

@@ -15,6 +15,7 @@ use super::pending::PendingChanges;
 use super::runs::BlockRuns;
 use super::writeback::DataBatch;
 use crate::alloc::rgrps::BitRun;
+use crate::disk::WRITES_MAX;
 use crate::error::FsError;
 use crate::format::log::{self, NewHeader, StatfsDelta};
 use crate::format::orphan_groups::OrphanGroups;
@@ -106,7 +107,7 @@ impl Journal {
         };
         let write_ordered = async {
             if !mutant!(OrderedDataSkipped) {
-                self.write_batch(&sealed.ordered).await?;
+                self.write_batch(&sealed.ordered, WRITES_MAX).await?;
             }
             drop(data_lock);
             Ok::<_, FsError>(())

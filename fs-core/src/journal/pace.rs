@@ -1,4 +1,4 @@
-//! Sizes the writeback of file data, and the queue of a checkpoint, by the speed of the disk.
+//! Sizes the writeback of file data, and the queue of background writes, by the speed of the disk.
 //!
 //! A commit, on any node, queues behind the writeback that is in flight. A batch therefore takes about [`BATCH_TIME`].
 //! A commit on this node also writes all newly allocated data, so that backlog is limited as well.
@@ -18,8 +18,8 @@ pub(super) const BACKLOG_BATCHES: usize = 32;
 const SYNCING_FOR: Duration = Duration::from_secs(1);
 /// The backlog limit for scattered data. One call of a peer can wait for several commits of this node.
 const SCATTERED_BACKLOG_TIME: Duration = Duration::from_millis(125);
-/// The fewest writes that a checkpoint keeps in flight, so that it gets its share of a busy disk.
-const CHECKPOINT_DEPTH_MIN: usize = 8;
+/// The fewest background writes in flight, so that they get a share of a busy disk.
+const BACKGROUND_DEPTH_MIN: usize = 4;
 /// A batch of fewer requests shows the latency of the disk rather than its rate.
 const MEASURED_REQUESTS_MIN: usize = 16;
 
@@ -46,9 +46,10 @@ impl Pace {
         BATCH_TIME.max(self.latency.unwrap_or_default().saturating_mul(BATCH_LATENCIES))
     }
 
-    /// How many writes a checkpoint keeps in flight. Every other request to the disk queues behind them.
-    pub(super) fn checkpoint_depth(&self) -> usize {
-        self.rate.requests_in(self.batch_time()).max(CHECKPOINT_DEPTH_MIN)
+    /// How many writes a checkpoint or a throttled writer keeps in flight. Every other request to the disk, from any
+    /// node, queues behind them.
+    pub(super) fn background_depth(&self) -> usize {
+        self.rate.requests_in(self.batch_time() / 2).max(BACKGROUND_DEPTH_MIN)
     }
 
     pub(super) fn note_batch(&mut self, blocks: usize, took: Duration) {

@@ -10,6 +10,7 @@ use tokio::sync::{Mutex, MutexGuard, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use super::log::{DATA_BLOCKS_MAX, Journal, State};
 use super::pace::{BACKLOG_BATCHES, BATCH_BLOCKS_MIN};
 use crate::blocks::BlockImage;
+use crate::disk::WRITES_MAX;
 use crate::error::FsError;
 use crate::types::{BlockAddr, InodeNo};
 
@@ -88,7 +89,7 @@ impl Journal {
         let blocks = self.state.lock().dirty_blocks(only);
         let mut todo = blocks.as_slice();
         while !todo.is_empty() {
-            todo = self.write_next_batch(todo, only, &streams).await?;
+            todo = self.write_next_batch(todo, only, &streams, WRITES_MAX).await?;
         }
         Ok(())
     }
@@ -97,7 +98,8 @@ impl Journal {
     /// batch.
     pub(crate) async fn throttle(&self, ino: InodeNo) -> Result<(), FsError> {
         if let Some(todo) = self.excess(ino) {
-            Box::pin(self.write_next_batch(&todo, None, &[ino])).await?;
+            let depth = self.state.lock().pace.background_depth();
+            Box::pin(self.write_next_batch(&todo, None, &[ino], depth)).await?;
         }
         Ok(())
     }
@@ -131,6 +133,7 @@ impl Journal {
         mut todo: &'a [(BlockAddr, InodeNo)],
         only: Option<InodeNo>,
         streams: &[InodeNo],
+        depth: usize,
     ) -> Result<&'a [(BlockAddr, InodeNo)], FsError> {
         let data_lock = match only {
             Some(ino) => (Some(self.writing_data.lock_inode(ino).await), None),
@@ -149,7 +152,7 @@ impl Journal {
             }
         }
         let began = self.env.monotonic();
-        self.write_batch(&batch).await?;
+        self.write_batch(&batch, depth).await?;
         let took = self.env.monotonic().saturating_sub(began);
         {
             let pace = &mut self.state.lock().pace;
@@ -187,12 +190,13 @@ impl Journal {
         batch.owners.push(Some(ino));
     }
 
-    /// Writes `batch`, and marks those of its blocks clean that have not changed meanwhile.
-    pub(super) async fn write_batch(&self, batch: &DataBatch) -> Result<(), FsError> {
+    /// Writes `batch` with at most `depth` writes in flight, and marks those of its blocks clean that have not changed
+    /// meanwhile.
+    pub(super) async fn write_batch(&self, batch: &DataBatch, depth: usize) -> Result<(), FsError> {
         if batch.blocks.is_empty() {
             return Ok(());
         }
-        self.disk.write_sorted(&batch.blocks).await?;
+        self.disk.write_sorted_within(&batch.blocks, depth).await?;
         // Count the write first: a sync that finds a block clean must see that it may still need a device flush.
         self.data_written.fetch_add(1, Ordering::AcqRel);
         let mut state = self.state.lock();

@@ -1,17 +1,18 @@
 //! Tests in simulated time that a bulk job does not prolong commits, replays and unmounts.
 
 use std::cell::Cell;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use block::device::BlockDevice;
+use block::device::{BlockDevice, IoBuf};
 use fs_core::addr::InodeNo;
 use fs_core::attr::{SetAttr, Timestamp};
 use fs_core::env::Env;
 use fs_core::format::log::Writer;
 use fs_core::fs::{Fs, MountOptions};
 use fs_core::mount::dead::Journals;
-use futures_util::future::{join, join_all};
+use futures_util::future::{join, join_all, select};
 
 use super::timed_disk::{Clock, TimedDisk};
 use crate::common::{ForkDisk, ROOT, checker, write_all};
@@ -60,6 +61,23 @@ impl Node {
         self.create_files(2 * count, 0).await.into_iter().step_by(2).collect()
     }
 
+    /// Empty files that are separated by single free blocks.
+    async fn files_between_gaps(&self) -> Vec<InodeNo> {
+        let files = self.create_files(FILES, 0).await;
+        for (number, ino) in files.iter().enumerate().skip(1).step_by(2) {
+            self.fs.unlink(self.fs.root(), number.to_string().as_bytes()).await.unwrap();
+            self.fs.forget(*ino, 1);
+        }
+        self.clock.sleep(15 * SECOND).await;
+        files.into_iter().step_by(2).collect()
+    }
+
+    async fn fill(&self, files: &[InodeNo]) {
+        for ino in files {
+            write_all(&self.fs, *ino, 0, &[7; 4000]).await.unwrap();
+        }
+    }
+
     async fn chmod(&self, files: &[InodeNo]) {
         for ino in files {
             self.fs.setattr(*ino, &SetAttr { permissions: Some(0o600), ..SetAttr::default() }, ROOT).await.unwrap();
@@ -91,6 +109,20 @@ impl Node {
             is_done.set(true);
         };
         join(commits, job).await.0
+    }
+
+    /// Runs `job` while a peer reads one block from the disk ten times a second.
+    async fn median_read_of_a_peer(&self, job: impl Future) -> Duration {
+        let mut times = Vec::new();
+        let reads = async {
+            loop {
+                self.clock.sleep(SECOND / 10).await;
+                times.push(self.clock.time_of(self.disk.read(0, IoBuf::zeroed(4096))).await);
+            }
+        };
+        select(pin!(job), pin!(reads)).await;
+        times.sort_unstable();
+        times[times.len() / 2]
     }
 
     /// Recovers `state` as a peer does, and checks it. Returns the time, the replayed blocks and the bytes read.
@@ -199,19 +231,26 @@ fn scattered_data_delays_neither_the_first_commit_nor_the_unmount() {
 fn small_files_in_fragmented_space_delay_no_commit() {
     Clock::run(async |clock| {
         let node = Node::new(clock, 500).await;
-        let files = node.create_files(FILES, 0).await;
-        for (number, ino) in files.iter().enumerate().skip(1).step_by(2) {
-            node.fs.unlink(node.fs.root(), number.to_string().as_bytes()).await.unwrap();
-            node.fs.forget(*ino, 1);
-        }
-        node.clock.sleep(15 * SECOND).await;
-        let fill = async {
-            for ino in files.iter().step_by(2) {
-                write_all(&node.fs, *ino, 0, &[7; 4000]).await.unwrap();
-            }
-        };
-        let (slowest, _) = node.beside_commits(fill).await;
+        let files = node.files_between_gaps().await;
+        let (slowest, _) = node.beside_commits(node.fill(&files)).await;
         assert!(slowest < SECOND / 2, "a commit took {slowest:?}");
+    });
+}
+
+#[test]
+fn bulk_job_keeps_the_queue_of_a_slow_disk_short() {
+    Clock::run(async |clock| {
+        let node = Node::new(clock, 500).await;
+        let files = node.files_between_gaps().await;
+        let idle = node.median_read_of_a_peer(node.clock.sleep(SECOND)).await;
+        let data = node.median_read_of_a_peer(node.fill(&files)).await;
+        node.fs.sync().await.unwrap();
+        let metadata = node.median_read_of_a_peer(node.chmod(&files)).await;
+        // The queue holds four latencies of requests, and the read itself takes one.
+        assert!(
+            data.max(metadata) <= 5 * idle,
+            "{idle:?} when idle, {data:?} beside data, {metadata:?} beside metadata"
+        );
     });
 }
 
