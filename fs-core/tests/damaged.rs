@@ -22,11 +22,14 @@ use fs_core::attr::{
 };
 use fs_core::error::{CorruptKind, FsError};
 use fs_core::format::block_size::BlockSize;
+use fs_core::format::dinode::flags::SYSTEM;
+use fs_core::format::meta::BlockKind;
+use fs_core::format::superblock::Superblock;
 use fs_core::fs::Fs;
 use fs_core::ops::copy::FilePosition;
 use parking_lot::Mutex;
 
-use crate::common::damage::{ACL, Base, attribute, damage, make_bases};
+use crate::common::damage::{ACL, Base, attribute, damage, get, make_bases, put, seal};
 use crate::common::{ACCESS, DEFAULT, ForkDisk, Maker, ROOT, Rng, Step, checker, mount, pattern, read_whole, run};
 
 /// Cache of each mount, in bytes.
@@ -300,6 +303,35 @@ fn variant(bases: &[Base], seed: u64) -> Outcome {
     let image = std::env::temp_dir().join(format!("damaged-{seed}.img"));
     damaged.save(&image);
     panic!("{context}: {complaint}; LUNFS_DAMAGED_SEED={seed} LUNFS_DAMAGED_IMAGE={}", image.display());
+}
+
+#[test]
+fn mount_refuses_a_system_inode_as_the_root() {
+    const OWN_ADDR_OFFSET: usize = 32;
+    const FLAGS_OFFSET: usize = 128;
+    const ROOT_ADDR_OFFSET: usize = 88;
+    run(async {
+        let size = BlockSize::new(4096).unwrap();
+        let [base, _] = make_bases(Maker::Lunfs, size).await.unwrap();
+        let is_system = |addr: &&u64| {
+            let block = base.disk.block(**addr, size);
+            // The journal holds copies of dinodes too.
+            get(&block, OWN_ADDR_OFFSET, 8) == **addr && get(&block, FLAGS_OFFSET, 4) as u32 & SYSTEM != 0
+        };
+        let system: Vec<_> = base.kinds[&BlockKind::DINODE.0].iter().filter(is_system).collect();
+        assert!(system.len() > 8, "{system:?}");
+        for addr in system {
+            let disk = Arc::new(base.disk.fork());
+            let at = Superblock::addr(size).0;
+            let mut superblock = disk.block(at, size);
+            put(&mut superblock, ROOT_ADDR_OFFSET, 8, *addr);
+            seal(at, &mut superblock);
+            disk.poke(at << size.shift(), &superblock);
+            let error = mount(disk, CACHE_BYTES, false).await.err().map(|error| error.to_string());
+            let expected = format!("block {addr}: system file root directory has an invalid size or layout");
+            assert_eq!(error, Some(expected));
+        }
+    });
 }
 
 #[test]

@@ -79,8 +79,14 @@ impl SystemInodes {
             Ok(dinode) => return Err(CorruptKind::SystemFileShape { name: "quota" }.at(dinode.ino.addr())),
             Err(error) => return Err(error),
         };
+        let rindex = system_file(cache, &master, "rindex").await?;
+        let jindex = dir::lookup(cache, &master, b"jindex").await?.map(|link| link.ino);
+        // With a system directory as the root, programs could delete the journals.
+        if [master.ino, per_node.ino, rindex.ino].into_iter().chain(jindex).any(|ino| ino == superblock.root) {
+            return Err(CorruptKind::SystemFileShape { name: "root directory" }.at(superblock.root.addr()));
+        }
         Ok(Self {
-            rindex: system_file(cache, &master, "rindex").await?,
+            rindex,
             statfs: system_file(cache, &master, "statfs").await?.ino,
             statfs_changes,
             quota,
