@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 
 use fs_core::format::block_size::BlockSize;
+use fs_core::format::superblock;
 use lunfs_tests::command;
 use parking_lot::Mutex;
 
@@ -79,7 +80,19 @@ pub(crate) fn corrupt(seed: u64) -> (&'static Subject, ForkDisk, String) {
             context += &format!("; {}", damage(&mut rng, base, &disk).0);
         }
     }
+    undo_future_format(&base.disk, &disk);
     (subject, disk, context)
+}
+
+/// fsck refuses a format number that a future release may use. `each_rule_of_the_checker_has_a_repair` tests that.
+fn undo_future_format(original: &ForkDisk, corrupt: &ForkDisk) {
+    let offset = superblock::OFFSET_BYTES + 24;
+    let mut format = [0; 4];
+    corrupt.peek(offset, &mut format);
+    if (superblock::FORMAT_MAX + 1..superblock::MULTIHOST_FORMAT).contains(&u32::from_be_bytes(format)) {
+        original.peek(offset, &mut format);
+        corrupt.poke(offset, &format);
+    }
 }
 
 fn seeds(variable: &str, default: u64) -> std::ops::Range<u64> {
