@@ -132,7 +132,9 @@ pub(crate) fn fsck_objects(disk: &ForkDisk) -> Option<String> {
 
 /// Runs `fsck.gfs2 -n` on an image. Returns its exit status (`None` if it crashed or timed out) and its output.
 pub(crate) fn fsck(image: &Path) -> (Option<i32>, String) {
-    let out = std::process::Command::new("timeout").args(["-k", "1", "10", "fsck.gfs2", "-n"]).arg(image).output();
+    // fsck.gfs2 loops on some corrupt volumes. The limit is CPU time, so that a busy machine does not reach it.
+    let out =
+        std::process::Command::new("prlimit").args(["--cpu=10", "--core=0", "fsck.gfs2", "-n"]).arg(image).output();
     let out = out.expect("fsck.gfs2 (package gfs2-utils) is needed");
     let text = [out.stdout, out.stderr].concat();
     (out.status.code().filter(|code| *code < 100), String::from_utf8_lossy(&text).into_owned())
