@@ -12,7 +12,7 @@ from pathlib import Path
 
 import figures
 from bulk import Bulk
-from catalogue import Incident
+from catalogue import Harm, Incident
 from cluster import Site
 from disk import MODELS, Disk
 from plan import HELP, draw_plans, parse_plan
@@ -74,6 +74,9 @@ def run_incidents(site, chance, options):
         # Old records must not explain the next incident.
         for machine in site.machines:
             machine.must(machine.on_volumes("lunfs clear $M"))
+            if rounds[-1].harm(machine) >= Harm.DISTURBED:
+                # Up to two syncs report a loss, also after `lunfs clear`.
+                machine.must(machine.on_volumes("lunfs sync $M || lunfs sync $M || lunfs sync $M"))
         site.machines[0].must("lunfs service enable $M db && lunfs service enable $M web")
         time.sleep(chance.random())
     if options.figures:
