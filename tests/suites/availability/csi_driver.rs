@@ -275,6 +275,9 @@ fn acknowledged_calls_survive_a_crash_of_the_daemon() {
         site.controller.process.kill().unwrap();
         site.controller.process.wait().unwrap();
         site.mounts[0].crash();
+        // The crash can lose a removal from the trash. Unlike a new container, the next controller belongs to the same
+        // program as the old one, so the node would refuse it.
+        run(need::lunfs(), ["clear".as_ref(), site.mounts[0].dir()]).ok();
         site.controller = Plugin::start(site.scratch.dir(), "controller", "120");
         assert_eq!(site.call(&expand("a", 1)).map(|reply| reply.number(1)).map_err(|(code, _)| code), size);
     }
