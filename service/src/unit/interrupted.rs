@@ -1,10 +1,12 @@
 //! Starts the units that systemd has stopped, or never started, because the disk of their mount was missing.
 
 use std::collections::BTreeSet;
+use std::convert::Infallible;
 use std::path::Path;
 use std::time::Duration;
 
 use super::state::{DEPENDENTS, State};
+use super::systemctl::SystemctlResult;
 use super::{STATE_POLL, Unit, sleep};
 
 /// A unit that stops later than this after the disk's return was stopped for another reason. In microseconds.
@@ -12,6 +14,8 @@ const STOP_DELAY_MAX: u64 = 60_000_000;
 /// The most times that the disk may disappear again while the units start.
 const ROUNDS_MAX: u32 = 100;
 const DISK_POLL: Duration = Duration::from_secs(2);
+/// How often a query of systemd is tried: for two minutes if it fails at once, and for twelve if it times out.
+const ATTEMPTS_MAX: u32 = 60;
 
 /// Starts the unit `mount` and its dependents, as far as they are enabled and the absence of `device` has interrupted
 /// them. Blocks until the device is present and they have started.
@@ -21,14 +25,13 @@ const DISK_POLL: Duration = Duration::from_secs(2);
 pub fn start_interrupted_units(device: &str, mount: &str, mount_point: &Path) -> Result<(), String> {
     let unit = Unit::find(mount, mount_point).ok_or("cannot find systemctl")?;
     let show = |name: &str| {
-        let Ok(states) = unit.systemctl.show(&[name.to_owned()], &mut wait);
-        states?.pop().ok_or_else(|| format!("systemd does not know {name}"))
+        let mut states = retry(|| unit.systemctl.show(&[name.to_owned()], &mut wait))?;
+        states.pop().ok_or_else(|| format!("systemd does not know {name}"))
     };
     let mut wanted = BTreeSet::new();
     let mut disk = show(device)?;
     while disk.get("ActiveState") != "active" {
         std::thread::sleep(DISK_POLL);
-        // Nothing starts this process again, so it must outlast a reload of systemd.
         disk = show(device).unwrap_or(disk);
     }
     if !show(mount)?.is_stopped() {
@@ -36,8 +39,7 @@ pub fn start_interrupted_units(device: &str, mount: &str, mount_point: &Path) ->
         let Ok(_) = unit.systemctl.call(&["reset-failed"], &[mount.to_owned()], &mut wait);
     }
     for _ in 0..ROUNDS_MAX {
-        let Ok(dependents) = unit.search(vec![mount.to_owned()], |unit| unit.units(DEPENDENTS), &mut wait);
-        let dependents = dependents?;
+        let dependents = retry(|| unit.search(vec![mount.to_owned()], |unit| unit.units(DEPENDENTS), &mut wait))?;
         // systemd's own stop is refused while the disk is missing, so this was the operator.
         let is_given_up =
             |mount: &State| mount.is_stopped() && (left_at(&disk)..returned_at(&disk)).contains(&left_at(mount));
@@ -71,8 +73,20 @@ pub fn start_interrupted_units(device: &str, mount: &str, mount_point: &Path) ->
     Ok(())
 }
 
+/// Repeats a failed query. Nothing starts this process again, so it must outlast a reload or an overload of systemd.
+fn retry<T>(query: impl Fn() -> SystemctlResult<T, Infallible>) -> Result<T, String> {
+    for _ in 1..ATTEMPTS_MAX {
+        match query() {
+            Ok(Ok(reply)) => return Ok(reply),
+            Ok(Err(_)) => std::thread::sleep(DISK_POLL),
+        }
+    }
+    let Ok(last) = query();
+    last
+}
+
 /// A start can take minutes, during which the host has other work.
-fn wait(_: Duration) -> Result<(), std::convert::Infallible> {
+fn wait(_: Duration) -> Result<(), Infallible> {
     sleep(STATE_POLL)
 }
 

@@ -10,6 +10,22 @@ echo 'LABEL=media /media lunfs _netdev,nofail,x-systemd.device-timeout=5 0 0' >>
 mkdir /manual
 {WRITER}
 """
+# Each query of a `lunfs-disk@` service fails the first time, as when systemd is too busy to reply.
+BUSY_SYSTEMD = """
+cat > /usr/local/sbin/systemctl <<'END'
+#!/bin/sh
+if [ "$1" = show ] && [ -n "$RUNTIME_DIRECTORY" ] && mkdir "$RUNTIME_DIRECTORY/$(echo "$*" | cksum)" 2>/dev/null; then
+    echo "Failed to get properties: Connection timed out" >&2
+    exit 1
+fi
+exec /usr/bin/systemctl "$@"
+END
+chmod +x /usr/local/sbin/systemctl
+"""
+
+
+def wait_for_disk_services(node: Guest) -> None:
+    wait_until("nothing is left to start", lambda: not node.run("systemctl list-units --no-legend 'lunfs-disk@*'"))
 
 
 def check_fstab(lab: Lab, node: Guest) -> None:
@@ -18,6 +34,8 @@ def check_fstab(lab: Lab, node: Guest) -> None:
     attach_disks(node)
     wait_until("the writer starts", lambda: acknowledged(node), 120)
     lab.check(True, "the late disks are mounted, and the writer starts")
+    wait_for_disk_services(node)
+    node.run(BUSY_SYSTEMD)
     remove_disks(node)
     wait_until("systemd stops the writer", lambda: node.attempt("pgrep -x writer").status != 0)
     # A change of the mount table makes systemd wait for the missing disks, until their timeout.
@@ -25,7 +43,9 @@ def check_fstab(lab: Lab, node: Guest) -> None:
     count = len(acknowledged(node))
     attach_disks(node, LABELS[::-1])
     wait_until("the writer starts again", lambda: len(acknowledged(node)) > count, 180)
-    lab.check(True, "the disks return under other names, and the writer starts again")
+    lab.check(True, "the disks return under other names, and the writer starts again although queries of systemd fail")
+    wait_for_disk_services(node)
+    node.run("ln -sf /usr/bin/systemctl /usr/local/sbin/systemctl")
     node.run("mount -a; systemctl restart writer")
     node.run("systemctl stop writer media.mount")
     refusals = node.log().count("stays mounted")
@@ -33,7 +53,7 @@ def check_fstab(lab: Lab, node: Guest) -> None:
     wait_until("the mount has refused to stop", lambda: node.log().count("stays mounted") > refusals)
     attach_disks(node)
     wait_until("the volume works", lambda: node.attempt("touch /mydata/file").status == 0, 120)
-    wait_until("nothing is left to start", lambda: not node.run("systemctl list-units --no-legend 'lunfs-disk@*'"))
+    wait_for_disk_services(node)
     states = node.attempt("systemctl is-active writer media.mount").stdout.split()
     lab.check(states == ["inactive", "inactive"], "the disk's return leaves alone what the operator has stopped")
 
