@@ -1,7 +1,8 @@
 """Installs what the tests need, builds them, and runs them with cargo-nextest.
 
-Without a name: the group `basic`, on the unoptimised build of the demo. All other runs share one optimised build. Tests
-that need root or /dev/fuse are skipped without them. The last line is "N passed, N failed, N skipped".
+Without a name: the group `basic`, on the unoptimised build of the demo. All other runs use an optimised build, which is
+incremental except for `ci`, `soak` and --full. Tests that need root or /dev/fuse are skipped without them. The last
+line is "N passed, N failed, N skipped".
 
 A NAME is a suite, which is a file in a folder of tests/suites or in the `tests` folder of a package, without `.rs`
 (kill, crash, operations, ...); the name of one test function; SUITE::TEXT for the tests of a suite whose names contain
@@ -70,6 +71,8 @@ class Run:
         self.profile = "quick" if arguments.names or self.full else "demo"
         names = arguments.names or (["soak"] if self.full else ["basic"])
         self.names: list[str] = names + (CI if "ci" in names else TESTS if names == ["soak"] else [])
+        # An incremental build runs slower. CI builds only once, and the soak runs for hours.
+        self.is_incremental = self.profile == "quick" and not {"ci", "soak"} & set(names) and not self.full
         self.target = Path(metadata["target_directory"])
         self.soak = open_soak(metadata) if "soak" in names and not self.full and not arguments.kernel else None
         self.slices: list[Slice] = []
@@ -97,6 +100,10 @@ class Run:
         # With a wrapper, cargo would build the demo's crates again.
         if self.profile != "demo":
             env["RUSTC_WORKSPACE_WRAPPER"] = str(Path("tests/runner/rustc").resolve())
+        if self.is_incremental:
+            env["CARGO_INCREMENTAL"] = "1"
+        if "ci" in self.names and "LUNFS_FUSE_MINOR" not in env:
+            env["LUNFS_DRAWS_PATH"] = "1"
         if "soak" in self.names:
             env["LUNFS_SOAK"] = "1"
             env.setdefault("LUNFS_FIRST_SEED", str(random.randrange(1 << 32)))
@@ -119,7 +126,7 @@ class Run:
             with self.stages.gate("lint") as stage:
                 lint.check(stage, self.tools)
             with self.stages.gate("build+clippy") as stage:
-                build(stage, self.profile, "build", "--all-targets")
+                build(stage, self.profile, "clippy" if self.is_incremental else "build", "--all-targets")
                 # Cargo repeats the warnings of what it has built earlier.
                 warnings = re.findall(r"^warning(?!: spurious network).*(?:\n.+)*", stage.log.read_text(), re.MULTILINE)
                 stage.record("clippy", "\n\n".join(warnings))
@@ -243,7 +250,7 @@ def main() -> int:
     run.set_environment()
     seed = os.environ.get("LUNFS_FIRST_SEED")
     repeat = f"\nrepeat with LUNFS_FIRST_SEED={seed}" if seed and not run.soak else ""
-    print(f"cargo profile {run.profile}{repeat}")
+    print(f"cargo profile {run.profile}{', incremental' * run.is_incremental}{repeat}")
     try:
         run.all_stages()
     except Stop:

@@ -68,8 +68,9 @@ class Programs:
         targets = sorted({f"--test={suite.program}" for suite in suites if suite.program})
         units = ["--lib", "--bin=lunfs"] * any(suite.name == UNIT for suite in suites)
         binaries = ["--bin=isolate"] + ["--bin=lunfs"] * any(suite.package == MOUNT_PACKAGE for suite in suites)
-        build(stage, profile, "test", "--no-run", *targets, *units)
         build(stage, profile, "build", *targets, *binaries)
+        if units:
+            build(stage, profile, "test", "--no-run", *targets, *units)
         listing = ["cargo", "nextest", "list", "--list-type=binaries-only", "--message-format=json", "--cargo-quiet"]
         found = subprocess.check_output([*listing, "--cargo-profile", profile, "--workspace", *targets, *units])
         (work / "binaries.json").write_bytes(found)
