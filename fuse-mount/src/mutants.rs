@@ -101,8 +101,8 @@ mutant::declare! {
 
     /// Not faults, but conditions that a test cannot otherwise produce.
     CONDITIONS {
-        /// The mount behaves as on a kernel that cannot map a direct open.
-        NoDirectMappings,
+        /// The node keeps changes uncommitted when it is idle, although sync(2) cannot reach it.
+        NoIdleCommit,
         /// A write-through begins late, which leaves time for a refill.
         SlowWriteThrough,
         /// A truncation begins late, and the kernel holds back writeback meanwhile.

@@ -2,15 +2,24 @@
 
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
+use std::sync::LazyLock;
 
 use rustix::event::{PollFd, PollFlags, Timespec};
 use rustix::fs::{Mode, OFlags};
 use rustix::mount::{FsOpenFlags, fsconfig_create, fsconfig_set_string, fsopen};
+use support::proc;
 
 /// The oldest minor version of FUSE 7 that a mount accepts.
 pub const FUSE_MINOR_OLDEST: u32 = 31;
 /// From this version (Linux 5.14), a cached write keeps at most its last page locked until the reply.
 const MINOR_WRITES_THROUGH: u32 = 34;
+/// From this version (Linux 6.12), a direct open can be mapped. Earlier versions offer that too, but are untested.
+const MINOR_MAPS_DIRECT: u32 = 41;
+/// The version of Linux 6.18, which is the first to send SYNCFS to a `fuseblk` mount.
+#[doc(hidden)]
+pub const MINOR_SYNCFS: u32 = 45;
+/// For tests: makes lunfs treat the kernel as if it had no later minor version of FUSE than this.
+const MINOR_VARIABLE: &str = "LUNFS_FUSE_MINOR";
 /// Size of the header of a FUSE request. The version follows it in INIT.
 const HEADER_BYTES: usize = 40;
 /// The kernel refuses reads with less than 8 KiB.
@@ -30,6 +39,43 @@ pub fn open_fuse() -> io::Result<OwnedFd> {
 #[must_use]
 pub fn supports_shared_mappings(minor: u32) -> bool {
     minor >= MINOR_WRITES_THROUGH
+}
+
+/// Whether that includes the descriptors that bypass the page cache, such as those with `O_APPEND`.
+#[doc(hidden)]
+#[must_use]
+pub const fn maps_direct_opens(minor: u32) -> bool {
+    minor >= MINOR_MAPS_DIRECT
+}
+
+/// The latest minor version of FUSE whose features this process may use.
+///
+/// # Errors
+/// The environment has a limit that is not a number.
+#[doc(hidden)]
+pub fn fuse_minor_max() -> io::Result<u32> {
+    let Some(value) = std::env::var_os(MINOR_VARIABLE).filter(|value| !value.is_empty()) else { return Ok(u32::MAX) };
+    value.to_str().and_then(|text| text.parse().ok()).ok_or_else(|| {
+        let message = format!("{MINOR_VARIABLE} is not a minor version of FUSE; unset it, or use a number such as 38");
+        io::Error::new(io::ErrorKind::InvalidInput, message)
+    })
+}
+
+/// Whether the environment forbids the features of this minor version of FUSE.
+#[doc(hidden)]
+#[must_use]
+pub fn is_withheld(minor: u32) -> bool {
+    fuse_minor_max().is_ok_and(|max| max < minor)
+}
+
+/// Whether the kernel counts the copies of pages that it writes back. Only kernels before Linux 6.17 have that counter.
+/// `None` if the counters cannot be read.
+#[doc(hidden)]
+#[must_use]
+pub fn counts_writeback_copies() -> Option<bool> {
+    static COUNTS: LazyLock<Option<bool>> =
+        LazyLock::new(|| Some(proc::system("vmstat").ok()?.contains("nr_writeback_temp")));
+    *COUNTS
 }
 
 /// The kernel's FUSE version, as major and minor. It is read from the INIT request for a superblock that is never
@@ -52,13 +98,14 @@ pub fn fuse_version() -> io::Result<(u32, u32)> {
     let mut request = vec![0; BUFFER_BYTES];
     let len = rustix::io::read(&fuse, &mut request)?;
     let number = |at| Some(u32::from_ne_bytes(*request.get(at..len)?.first_chunk()?));
-    number(HEADER_BYTES).zip(number(HEADER_BYTES + 4)).ok_or_else(|| io::ErrorKind::UnexpectedEof.into())
+    let (major, minor) = number(HEADER_BYTES).zip(number(HEADER_BYTES + 4)).ok_or(io::ErrorKind::UnexpectedEof)?;
+    Ok((major, minor.min(fuse_minor_max()?)))
 }
 
 /// Whether the kernel can pass sync(2) and syncfs(2) to a `fuseblk` mount.
 #[must_use]
 pub fn supports_syncfs() -> bool {
-    sends_syncfs(&rustix::system::uname().release().to_string_lossy())
+    !is_withheld(MINOR_SYNCFS) && sends_syncfs(&rustix::system::uname().release().to_string_lossy())
 }
 
 fn sends_syncfs(release: &str) -> bool {

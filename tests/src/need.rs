@@ -1,6 +1,7 @@
 //! Requirements of a test. `tests/run` reports a test with an unmet requirement as skipped; `cargo test`, which cannot
 //! skip at run time, reports it as failed.
 
+use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
@@ -14,11 +15,60 @@ pub fn skip(reason: &str) -> ! {
     std::process::exit(0)
 }
 
+/// Makes the daemon take the I/O path of an older kernel.
+pub const FUSE_MINOR: &str = "LUNFS_FUSE_MINOR";
+
+/// Starts the test again in this process, with a changed environment. Call it before the test has done anything.
+fn restart_with(variable: &str, value: &str) -> ! {
+    // Set by tests/run, which gives each test its own process.
+    assert!(std::env::var_os("LUNFS_REPORTS_SKIPS").is_some(), "not run: needs {variable}={value}");
+    println!("restarting with {variable}={value}");
+    crate::scratch::clean_up_everything();
+    let mut command = std::process::Command::new(std::env::current_exe().unwrap());
+    panic!("{}", command.args(std::env::args_os().skip(1)).env(variable, value).exec())
+}
+
+fn is_path_emulated() -> bool {
+    std::env::var_os(FUSE_MINOR).is_some_and(|value| !value.is_empty())
+}
+
+/// Requires that the daemon uses all features of the running kernel, for `reason`. If CI has drawn the older path for
+/// this test, the test starts again without it.
+#[track_caller]
+pub fn native_path(reason: &str) {
+    if is_path_emulated() && std::env::var_os("LUNFS_DRAWS_PATH").is_some() {
+        restart_with(FUSE_MINOR, "");
+    } else if is_path_emulated() {
+        skip(&format!("needs the kernel's own I/O path for {reason}"));
+    }
+}
+
+/// Requires that the daemon takes the I/O path of kernels before Linux 6.12.
+pub fn older_path() {
+    linux_at_least((5, 14), "shared mappings");
+    if linux() >= (6, 12) {
+        restart_with(FUSE_MINOR, "38");
+    }
+}
+
 /// Requires Linux `version` or later, for `feature`.
 #[track_caller]
 pub fn linux_at_least(version: (u32, u32), feature: &str) {
-    if linux() < version {
+    if running_linux() < version {
         skip(&format!("needs Linux {}.{} for {feature}", version.0, version.1));
+    } else if linux() < version {
+        native_path(feature);
+    }
+}
+
+/// Requires daemons that keep changes uncommitted while they are idle. Before Linux 6.18 that takes a switch of the
+/// debug build.
+#[track_caller]
+pub fn uncommitted_changes() {
+    if full() || !cfg!(debug_assertions) {
+        linux_at_least((6, 18), "changes that stay uncommitted");
+    } else if linux() < (6, 18) && std::env::var_os("LUNFS_MUTANT").is_none() {
+        restart_with("LUNFS_MUTANT", "NoIdleCommit");
     }
 }
 
@@ -118,9 +168,15 @@ pub fn fixtures() -> PathBuf {
     std::env::var_os("LUNFS_FIXTURES").map_or_else(|| repository().join("tests/fixtures"), PathBuf::from)
 }
 
-/// Version of the running kernel, its first two numbers.
+/// The version of the kernel whose features the daemon uses: at most 6.1 on the older I/O path.
 #[must_use]
 pub fn linux() -> (u32, u32) {
+    if is_path_emulated() { running_linux().min((6, 1)) } else { running_linux() }
+}
+
+/// Version of the running kernel, its first two numbers.
+#[must_use]
+pub fn running_linux() -> (u32, u32) {
     let uname = rustix::system::uname();
     let mut numbers = uname.release().to_str().unwrap().split(['.', '-']).map(|number| number.parse().unwrap());
     (numbers.next().unwrap(), numbers.next().unwrap())

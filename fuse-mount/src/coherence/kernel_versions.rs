@@ -36,7 +36,7 @@ pub(super) enum MmapSupport {
 
 impl MmapSupport {
     pub(super) fn of(protocol: FuseProtocol) -> Self {
-        if protocol.maps_direct_opens && !mutant!(NoDirectMappings) {
+        if protocol.maps_direct_opens {
             Self::Direct
         } else if supports_shared_mappings(protocol.minor) && protocol.orders_writeback {
             Self::WriteThrough

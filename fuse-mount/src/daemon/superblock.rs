@@ -74,7 +74,7 @@ pub(super) fn create(
 
 /// Whether the mount is writable and sync(2) does not reach its daemon.
 pub(super) fn needs_idle_commit(kind: FsType, options: &Options) -> bool {
-    !options.fs.read_only && (kind == FsType::Fuse || !features::supports_syncfs())
+    !options.fs.read_only && (kind == FsType::Fuse || !features::supports_syncfs()) && !mutant!(NoIdleCommit)
 }
 
 fn report_missing_sync(paths: &MountPaths, problem: Option<std::io::Error>) {

@@ -1,6 +1,7 @@
 //! The operations on data files.
 
 use std::ops::Range;
+use std::sync::atomic::Ordering;
 
 use libc::{O_APPEND, O_DIRECT, O_DSYNC, O_RDONLY, O_RDWR, O_SYNC, O_WRONLY};
 use parking_lot::MutexGuard;
@@ -9,6 +10,7 @@ use super::call::{Attribute, Call, Descriptor, Interface};
 use super::file::{ATTRIBUTES, Access, Claim, DataFile, Part, SIZE};
 use super::worker::{Skipped, Step, Worker};
 use super::{FILE_BYTES_MAX, FILES, PAGE};
+use crate::need;
 
 pub(super) fn descriptor(file: usize, flags: i32) -> Descriptor {
     Descriptor { path: FILES[file].path.into(), flags }
@@ -58,8 +60,34 @@ impl Worker {
         *self.rng.pick(&[O_WRONLY, O_RDWR]) | self.direct_flag() | sync
     }
 
+    /// Documented limit: before Linux 6.12, a direct descriptor cannot be mapped. `coherence=strict` makes all of them
+    /// direct, and `strictatime` the read-only ones.
+    fn can_map(&self, file: usize, mode: i32) -> bool {
+        let is_direct = self.options.has("coherence=strict") || mode == O_RDONLY && self.options.has("strictatime");
+        !FILES[file].is_locked && (!is_direct || self.options.has("single") || need::linux() >= (6, 12))
+    }
+
+    /// The flag has no effect. It keeps other operations from opening this descriptor.
     fn mapped(&mut self, file: usize) -> Result<Descriptor, Skipped> {
-        if FILES[file].is_locked { Err(Skipped::Unsuited) } else { Ok(descriptor(file, self.read_mode())) }
+        let mode = self.read_mode();
+        let flags = if mode == O_RDONLY && need::linux() < (6, 12) { mode | libc::O_NOCTTY } else { mode };
+        if self.can_map(file, mode) { Ok(descriptor(file, flags)) } else { Err(Skipped::Unsuited) }
+    }
+
+    /// Makes a call that maps `opened`, which was closed or mapped when the count of events was `events`.
+    ///
+    /// Documented limit: before Linux 6.12, a read-only descriptor cannot be mapped if it was opened during a freeze.
+    fn expect_mapped(&self, call: &Call, opened: &Descriptor, events: u64, expected: &[u8]) -> Step {
+        let Ok(found) = self.try_call(call, &[], &[libc::ENODEV])? else {
+            let meets_event = !events.is_multiple_of(2) || events != self.model.events.load(Ordering::SeqCst);
+            if opened.flags & libc::O_NOCTTY == 0 || !meets_event {
+                self.fail(&format!("{call:?} fails with ENODEV"));
+            }
+            self.call(&Call::Close(opened.clone()), &[])?;
+            return Err(Skipped::Unsuited);
+        };
+        self.compare(call, &found, expected);
+        Ok(())
     }
 
     /// Documented limit: mappings, splices, copies and asynchronous direct reads use the size that the kernel saw last.
@@ -133,7 +161,7 @@ impl Worker {
         let data = Vec::from_iter(self.data(&range).into_iter().map(|byte| byte.max(1)));
         let syncs = self.rng.chance(self.profile.sync_percent);
         let mut model = self.file(file);
-        if FILES[file].is_locked || range.end > model.bytes.len() {
+        if !self.can_map(file, O_RDWR) || range.end > model.bytes.len() {
             return Err(Skipped::Unsuited);
         }
         let claim = model.write(self.node, range.start, &data, Access::Store).ok_or(Skipped::Unsuited)?;
@@ -149,14 +177,16 @@ impl Worker {
         let range = self.range(file, size)?;
         let opened = self.mapped(file)?;
         let (claim, expected) = self.claim_read(file, &range)?;
+        let events = self.model.events.load(Ordering::SeqCst);
         let refreshed = self.refresh_size(file, &claim, &opened);
-        let call = Call::Load { file: opened, offset: range.start, len: expected.len() };
-        self.release(file, &claim, false, refreshed.and_then(|()| self.expect(&call, &[], &expected)))
+        let call = Call::Load { file: opened.clone(), offset: range.start, len: expected.len() };
+        let step = refreshed.and_then(|()| self.expect_mapped(&call, &opened, events, &expected));
+        self.release(file, &claim, false, step)
     }
 
     pub(super) fn map(&mut self, file: usize) -> Step {
         let opened = self.mapped(file)?;
-        self.expect(&Call::Map(opened.clone()), &[], &[])?;
+        self.expect_mapped(&Call::Map(opened.clone()), &opened, self.model.events.load(Ordering::SeqCst), &[])?;
         self.expect(&Call::Close(opened), &[], &[])
     }
 

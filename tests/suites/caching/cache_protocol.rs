@@ -23,12 +23,14 @@ fn search_length() -> u64 {
     need::amounts(0, 60, 60)
 }
 
-const OLD_KERNEL: &str = "NoDirectMappings";
-const SLOW_OLD_KERNEL: &str = "NoDirectMappings,SlowWriteThrough";
+/// Among the switches, this selects the I/O path of kernels that cannot map a direct open.
+const OLD_KERNEL: &str = "OldKernel";
+const SLOW_OLD_KERNEL: &str = "OldKernel,SlowWriteThrough";
 
 fn remount(nodes: &mut Mounts, node: usize, switches: &str) {
     let wrapper = nodes.path("lunfs");
-    let script = format!("#!/bin/sh\nLUNFS_MUTANT={switches} exec '{}' \"$@\"\n", need::lunfs().display());
+    let path = if switches.contains(OLD_KERNEL) { "LUNFS_FUSE_MINOR=38" } else { "" };
+    let script = format!("#!/bin/sh\n{path} LUNFS_MUTANT={switches} exec '{}' \"$@\"\n", need::lunfs().display());
     std::fs::write(&wrapper, script).unwrap();
     std::fs::set_permissions(&wrapper, Permissions::from_mode(0o755)).unwrap();
     nodes.mounts.remove(node).umount();
@@ -173,7 +175,7 @@ fn a_write_through_that_fails_keeps_the_stores_to_its_pages() {
     let Some(mut nodes) = nodes_with(OLD_KERNEL) else { return };
     assert!(!is_stale(&nodes, "failed_write"));
     // The only witness of this mutant. Later kernels are not known to read a dirty page again.
-    if need::linux() < (6, 2) {
+    if need::running_linux() < (6, 2) {
         remount(&mut nodes, 0, &format!("{OLD_KERNEL},RereadFailedWrite"));
         assert!(is_stale(&nodes, "failed_write"));
     }
@@ -192,7 +194,7 @@ fn a_direct_read_sees_the_stores_to_a_mapping() {
 
 #[test]
 fn stores_to_a_mapping_survive_a_resize_during_a_demotion() {
-    let mutants: &[_] = if need::linux() >= (6, 16) { &[] } else { &["SkipHeldWriteback"] };
+    let mutants: &[_] = if need::running_linux() >= (6, 16) { &[] } else { &["SkipHeldWriteback"] };
     assert_needed("resized", "SlowTruncation", mutants);
 }
 

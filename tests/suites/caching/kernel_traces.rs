@@ -98,6 +98,7 @@ fn truncate(path: &Path, size_bytes: usize) {
 #[test]
 fn the_kernel_sends_the_requests_of_its_model() {
     need::linux_at_least((5, 14), "the modelled kernels");
+    need::native_path("the requests of a modelled kernel");
     let _watchdog = Watchdog::minutes("traces of requests", 5);
     let Some(mut nodes) = Mounts::new("kernel-traces", 1) else { return };
     let traces = traces([(6, 12), (6, 18)].iter().filter(|first| need::linux() >= **first).count());

@@ -121,13 +121,6 @@ fn errno(result: std::io::Result<()>) -> Errno {
     Errno::from_raw_os_error(result.unwrap_err().raw_os_error().unwrap())
 }
 
-/// Whether the kernel is at least this version of Linux, and thus has the FUSE features that came with it.
-fn kernel_is_at_least(major: u32, minor: u32) -> bool {
-    let release = rustix::system::uname().release().to_string_lossy().into_owned();
-    let mut numbers = release.split(['.', '-']).map_while(|number| number.parse::<u32>().ok());
-    (numbers.next().unwrap(), numbers.next().unwrap()) >= (major, minor)
-}
-
 #[test]
 fn invalidated_attributes_are_fetched_again() {
     over_both(|mounted| {
@@ -165,10 +158,10 @@ fn invalidated_dentries_are_looked_up_again() {
             mounted.assert_requests(lookups, 1, || mounted.stat());
         };
         again(&|| notifier.invalidate_entry(FuseNodeId::ROOT, NAME).unwrap());
-        if kernel_is_at_least(6, 2) {
+        if need::linux() >= (6, 2) {
             again(&|| notifier.expire_entry(FuseNodeId::ROOT, NAME).unwrap());
         }
-        if kernel_is_at_least(6, 16) {
+        if need::linux() >= (6, 16) {
             again(&|| notifier.expire_all_entries().unwrap());
         }
         assert_eq!(errno(notifier.invalidate_entry(FuseNodeId::ROOT, b"other")), Errno::NOENT);
@@ -214,7 +207,7 @@ fn retrieve_returns_cached_pages() {
 
 #[test]
 fn prune_evicts_unused_inodes() {
-    if !kernel_is_at_least(6, 18) {
+    if need::linux() < (6, 18) {
         println!("not run: the kernel cannot do it");
         return;
     }
@@ -253,7 +246,7 @@ fn a_lock_waiter_gets_the_lock_after_an_unlock() {
 #[test]
 fn resend_repeats_pending_requests() {
     need::tools(&["python3"]);
-    if !kernel_is_at_least(6, 9) {
+    if need::linux() < (6, 9) {
         println!("not run: the kernel cannot do it");
         return;
     }

@@ -143,7 +143,7 @@ fn lose_a_contended_lock(cluster: &mut Cluster) {
 
 /// `commit=600` keeps the changes unsynced however slow the machine is.
 fn scripted(workload: &'static str, options: &str, script: fn(&mut Cluster)) -> Cluster {
-    need::linux_at_least((6, 18), "an idle node that keeps changes unsynced");
+    need::uncommitted_changes();
     let mut cluster = Cluster::new(&[workload], &format!("commit=600,{options}"), 0);
     cluster.supervised = false;
     script(&mut cluster);

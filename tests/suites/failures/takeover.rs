@@ -230,8 +230,7 @@ fn a_deleted_file_is_stale_and_never_the_file_in_its_block() {
 
 #[test]
 fn with_on_loss_continue_only_descriptors_that_have_lost_writes_or_locks_fail() {
-    // Older kernels make the daemon commit as soon as it is idle.
-    need::linux_at_least((6, 18), "changes that stay uncommitted");
+    need::uncommitted_changes();
     let pair = Pair::with_options("takeover-losses", "on_loss=continue");
     fs::create_dir(pair.peer.path("dir")).unwrap();
     let [written, locked, unlocked, mapped] =
@@ -364,7 +363,7 @@ fn killing_a_waiting_writer_leaves_the_file_open_for_others() {
 
 #[test]
 fn commands_explain_the_missing_daemon_and_umount_reports_lost_changes() {
-    need::linux_at_least((6, 18), "changes that stay uncommitted");
+    need::uncommitted_changes();
     let pair = Pair::new("takeover-commands");
     fs::write(pair.node.path("file"), "unsynced").unwrap();
     fs::rename(pair.volume.image(), pair.scratch.path("hidden.img")).unwrap();

@@ -101,7 +101,7 @@ fn a_handle_of_a_deleted_file_stays_stale_when_its_block_is_reused() {
 #[test]
 fn a_handle_of_a_file_lost_in_a_crash_opens_no_other_file() {
     needs();
-    need::linux_at_least((6, 18), "a mount without the idle commit");
+    need::uncommitted_changes();
     let _watchdog = Watchdog::minutes("a handle of what a crash has undone", 10);
     let scratch = Scratch::new("undone");
     let volume = Volume::make(scratch.path("volume.img"), "64M", &["-j", "1", "-J", "8M"]);

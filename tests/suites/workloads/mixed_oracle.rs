@@ -14,7 +14,7 @@ const PHASES: usize = 12;
 
 fn agent() -> &'static Path {
     need::root_and_fuse();
-    need::linux_at_least((6, 12), "O_TMPFILE, and mappings beside direct descriptors");
+    need::linux_at_least((6, 1), "O_TMPFILE");
     need::tools(&["fsck.gfs2", "unshare", "losetup"]);
     if kind() != Kind::Lunfs {
         need::skip("needs lunfs");

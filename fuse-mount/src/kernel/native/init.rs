@@ -2,6 +2,7 @@
 
 use std::io;
 
+use mounts::features;
 use support::proc;
 use zerocopy::{FromBytes, IntoBytes};
 
@@ -41,8 +42,14 @@ const SINGLE_NODE_ONLY: u64 = init::CACHE_SYMLINKS | init::EXPLICIT_INVAL_DATA;
 /// From this version on (Linux 6.16), a mapped page stays under writeback until its WRITE has a reply. Older kernels
 /// send a copy, so an invalidation can return before the WRITE arrives: see [`super::late_writes`].
 const MINOR_WAITS_FOR_PAGES: u32 = 44;
-/// The oldest version (Linux 6.12) with which mappings of direct opens have been tested.
-const MINOR_MAPS_DIRECT: u32 = 41;
+/// The wanted capabilities that are younger than the oldest version, each with the version that has introduced it.
+/// `REQUEST_TIMEOUT` is not among them, because it only overrides a setting of the real kernel.
+const INTRODUCED: [(u32, u64); 4] = [
+    (33, init::HANDLE_KILLPRIV_V2 | init::SETXATTR_EXT),
+    (36, init::EXT),
+    (39, init::DIRECT_IO_ALLOW_MMAP),
+    (41, init::ALLOW_IDMAP),
+];
 
 /// For [`Service::caches_shared`].
 const CACHES: u64 = init::AUTO_INVAL_DATA | init::CACHE_SYMLINKS;
@@ -64,6 +71,15 @@ struct Offer {
     minor: u32,
     max_readahead: u32,
     flags: u64,
+}
+
+impl Offer {
+    /// The offer of a kernel whose minor version is at most `minor_max`.
+    fn limited_to(self, minor_max: u32) -> Self {
+        let withheld = INTRODUCED.iter().filter(|(minor, _)| *minor > minor_max);
+        let flags = withheld.fold(self.flags, |flags, (_, capabilities)| flags & !capabilities);
+        Self { minor: self.minor.min(minor_max), flags, ..self }
+    }
 }
 
 /// The daemon's decision about an INIT.
@@ -88,7 +104,8 @@ pub(super) fn optional(service: &impl Service) -> u64 {
 /// Performs the INIT handshake.
 ///
 /// # Errors
-/// Those of reading and writing; `Unsupported` if the kernel is too old; `InvalidData` if it sends no valid INIT.
+/// Those of reading and writing; `Unsupported` if the kernel is too old; `InvalidData` if it sends no valid INIT;
+/// `InvalidInput` if the environment has an invalid limit on the version.
 pub(super) fn negotiate(
     channel: &FuseChannel,
     buffer: &mut Buffer,
@@ -96,6 +113,7 @@ pub(super) fn negotiate(
     optional: u64,
 ) -> io::Result<Negotiated> {
     let unexpected = |message| io::Error::new(io::ErrorKind::InvalidData, message);
+    let minor_max = features::fuse_minor_max()?;
     for _ in 0..ATTEMPTS_MAX {
         let Some(len) = channel.receive(buffer)? else {
             return Err(io::Error::new(io::ErrorKind::NotConnected, "unmounted before the FUSE handshake"));
@@ -105,7 +123,7 @@ pub(super) fn negotiate(
             channel.send(header.unique, -Errno::IO.0, &[])?;
             return Err(unexpected("the kernel's first request is not FUSE_INIT"));
         }
-        let Some(offer) = offer(buffer.body()) else {
+        let Some(offer) = offer(buffer.body()).map(|offer| offer.limited_to(minor_max)) else {
             channel.send(header.unique, -Errno::IO.0, &[])?;
             return Err(unexpected("the kernel's FUSE_INIT request is truncated"));
         };
@@ -143,12 +161,11 @@ pub(super) fn negotiate(
 
 /// A kernel that writes back copies of pages counts them in /proc/vmstat, whatever its version of FUSE.
 pub(super) fn waits_for_pages(minor: u32) -> bool {
-    let has_no_copies = |counters: String| !counters.contains("nr_writeback_temp");
-    minor >= MINOR_WAITS_FOR_PAGES && proc::system("vmstat").is_ok_and(has_no_copies)
+    minor >= MINOR_WAITS_FOR_PAGES && features::counts_writeback_copies() == Some(false)
 }
 
 fn wanted(options: &TransportOptions, optional: u64, minor: u32) -> u64 {
-    let maps = minor >= MINOR_MAPS_DIRECT;
+    let maps = features::maps_direct_opens(minor);
     let always = match options.shared {
         true if maps => WANTED & !SINGLE_NODE_ONLY,
         true => WANTED & !SINGLE_NODE_ONLY & !init::DIRECT_IO_ALLOW_MMAP,

@@ -49,6 +49,14 @@ fn shared_mount_maps_direct_opens_only_from_fuse_7_41() {
 }
 
 #[test]
+fn a_limit_on_the_version_withholds_the_later_capabilities() {
+    let offer = offer_of(7, 45, u64::MAX);
+    assert_eq!(offer.limited_to(u32::MAX), offer);
+    let limited = offer.limited_to(38);
+    assert_eq!((limited.minor, init::names(!limited.flags)), (38, vec!["DIRECT_IO_ALLOW_MMAP", "ALLOW_IDMAP"]));
+}
+
+#[test]
 fn only_offered_capabilities_are_requested() {
     let (reply, flags) = agreed(&offer_of(7, 31, init::ASYNC_READ | init::WRITEBACK_CACHE), false);
     assert_eq!((reply.minor, flags, reply.flags2), (31, init::ASYNC_READ, 0));

@@ -12,6 +12,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::sync::{Arc, Weak};
 
+use mounts::features;
 use parking_lot::Mutex;
 use rustix::event::{PollFd, PollFlags, Timespec};
 use zerocopy::IntoBytes;
@@ -29,6 +30,10 @@ use crate::proxy::{self, CallKind};
 
 /// The request ID in the header of a notification.
 const NO_REQUEST: u64 = 0;
+
+/// The minor versions of FUSE that have introduced these notifications.
+const MINOR_INC_EPOCH: u32 = 44;
+const MINOR_PRUNE: u32 = 45;
 
 /// The maximum number of inodes that are invalidated concurrently.
 const INVALIDATION_THREADS_MAX: usize = 256;
@@ -285,6 +290,7 @@ impl Notifier {
     ///
     /// EINVAL: the kernel's FUSE version is older than 7.44.
     pub fn expire_all_entries(&self) -> io::Result<()> {
+        require(MINOR_INC_EPOCH)?;
         self.send(notify::INC_EPOCH, &[])
     }
 
@@ -292,11 +298,17 @@ impl Notifier {
     ///
     /// EINVAL: the kernel's FUSE version is older than 7.45.
     pub fn prune(&self, nodes: &[FuseNodeId]) -> io::Result<()> {
+        require(MINOR_PRUNE)?;
         let count = u32::try_from(nodes.len()).map_err(|_| io::ErrorKind::InvalidInput)?;
         let message = NotifyPruneOut { count, padding: 0, spare: 0 };
         let numbers: Vec<u64> = nodes.iter().map(|node| self.id_of(*node).unwrap_or(0)).collect();
         self.send_locking(notify::PRUNE, &[message.as_bytes(), numbers.as_bytes()])
     }
+}
+
+/// Fails like a kernel without the notifications of this minor version, if the environment withholds that.
+fn require(minor: u32) -> io::Result<()> {
+    if features::is_withheld(minor) { Err(rustix::io::Errno::INVAL.into()) } else { Ok(()) }
 }
 
 fn len(bytes: &[u8]) -> io::Result<u32> {

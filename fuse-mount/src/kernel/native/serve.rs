@@ -7,6 +7,7 @@ use fs_core::glock::calls::CallRecord;
 use fs_core::interrupt::{Interrupt, interruptible_by};
 use fs_core::types::fast::boxed;
 use futures_util::future::{BoxFuture, Either};
+use mounts::features;
 
 use super::super::drive::OperationDriver;
 use super::super::interruption::{InFlightRequests, Interruption, RequestSummary};
@@ -428,6 +429,8 @@ async fn call_service<S: Service>(
         }
         FuseRequest::Fsync { data_only: true, .. } => reply.empty(service.fdatasync(node).await),
         FuseRequest::Fsync { .. } => reply.empty(service.fsync(node).await),
+        // The kernel then sends it no more.
+        FuseRequest::Syncfs if features::is_withheld(features::MINOR_SYNCFS) => reply.error(Errno::NOSYS),
         FuseRequest::Syncfs => reply.empty(service.syncfs().await),
         FuseRequest::Lseek { offset_bytes, whence, .. } => match linux::seek_target(whence) {
             Ok(target) => reply.result(service.seek(node, offset_bytes, target).await, FuseReply::offset),

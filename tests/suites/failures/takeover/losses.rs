@@ -54,7 +54,7 @@ impl Pair {
 
 #[test]
 fn lost_changes_fail_and_the_node_refuses_changes_until_the_program_and_its_children_have_exited() {
-    need::linux_at_least((6, 18), "changes that stay uncommitted");
+    need::uncommitted_changes();
     let pair = Pair::new("loss-changes");
     fs::create_dir(pair.peer.path("dir")).unwrap();
     for name in ["written", "chmod", "log", "dir/removed", "dir/moved", "dir/kept"] {
@@ -109,7 +109,7 @@ fn lost_changes_fail_and_the_node_refuses_changes_until_the_program_and_its_chil
 
 #[test]
 fn an_author_without_open_files_is_refused_until_the_operator_clears_the_loss() {
-    need::linux_at_least((6, 18), "changes that stay uncommitted");
+    need::uncommitted_changes();
     let pair = Pair::new("loss-author");
     pair.file("file", "original");
     let mut program = Program::on(pair.node.dir());
@@ -126,7 +126,7 @@ fn an_author_without_open_files_is_refused_until_the_operator_clears_the_loss() 
 
 #[test]
 fn an_author_without_open_files_is_refused_after_the_loss_of_its_stores() {
-    need::linux_at_least((6, 18), "changes that stay uncommitted");
+    need::uncommitted_changes();
     let pair = Pair::new("loss-mapper");
     pair.file("file", "original");
     let mut program = Program::on(pair.node.dir());
@@ -140,7 +140,7 @@ fn an_author_without_open_files_is_refused_after_the_loss_of_its_stores() {
 
 #[test]
 fn a_loss_without_users_fails_the_next_fsync_and_refuses_nothing() {
-    need::linux_at_least((6, 18), "changes that stay uncommitted");
+    need::uncommitted_changes();
     let pair = Pair::new("loss-no-users");
     let path = pair.file("file", "original");
     session(r#"echo new >"$1""#, [&path]).ok();
@@ -155,7 +155,7 @@ fn a_loss_without_users_fails_the_next_fsync_and_refuses_nothing() {
 
 #[test]
 fn the_sync_of_a_lost_copy_fails_although_another_program_has_noticed_the_loss() {
-    need::linux_at_least((6, 18), "changes that stay uncommitted");
+    need::uncommitted_changes();
     let pair = Pair::new("loss-copy");
     let [overwritten, replaced, _] = ["overwritten", "replaced", "log"].map(|name| pair.file(name, "original"));
     let mut bystander = Program::on(pair.node.dir());
@@ -175,7 +175,7 @@ fn the_sync_of_a_lost_copy_fails_although_another_program_has_noticed_the_loss()
 
 #[test]
 fn the_sync_of_an_old_file_fails_if_the_replacement_of_its_directory_was_lost() {
-    need::linux_at_least((6, 18), "changes that stay uncommitted");
+    need::uncommitted_changes();
     let pair = Pair::new("loss-path");
     let shell = |dir: &Path, script| session(&format!(r#"cd "$1"; {script}"#), [dir]);
     shell(pair.peer.dir(), "mkdir old new; touch old/file new/file; ln -s old link; sync .").ok();
@@ -421,7 +421,7 @@ fn a_service_writes_again_although_another_user_keeps_the_refusal_in_force() {
 
 #[test]
 fn a_server_is_refused_for_its_exited_workers_and_other_programs_go_on() {
-    need::linux_at_least((6, 18), "changes that stay uncommitted");
+    need::uncommitted_changes();
     let pair = Pair::new("loss-programs");
     for name in ["pushed", "log"] {
         pair.file(name, "original");
@@ -445,7 +445,7 @@ fn a_server_is_refused_for_its_exited_workers_and_other_programs_go_on() {
 
 #[test]
 fn a_kernel_thread_keeps_no_refusal_in_force() {
-    need::linux_at_least((6, 18), "changes that stay uncommitted");
+    need::uncommitted_changes();
     let pair = Pair::new("loss-loop");
     let image = pair.file("image", vec![0; 1 << 20]);
     let device = session(r#"losetup --find --show "$1""#, [&image]).ok().stdout.trim().to_owned();
@@ -463,7 +463,7 @@ fn a_kernel_thread_keeps_no_refusal_in_force() {
 
 #[test]
 fn a_quota_query_is_no_change_that_could_be_lost() {
-    need::linux_at_least((6, 18), "changes that stay uncommitted");
+    need::uncommitted_changes();
     let pair = Pair::with_options("loss-query", "quota=on");
     let script = r#"touch "$2/file"; "$1" quota "$2" report; "$1" quota "$2" report --dir"#;
     session(script, [need::lunfs(), pair.node.dir()]).ok();
@@ -474,7 +474,7 @@ fn a_quota_query_is_no_change_that_could_be_lost() {
 
 #[test]
 fn a_script_is_refused_for_an_orphan_of_its_session() {
-    need::linux_at_least((6, 18), "changes that stay uncommitted");
+    need::uncommitted_changes();
     let pair = Pair::new("loss-orphan");
     pair.file("file", "original");
     let mut script = Program::on(pair.node.dir());
@@ -490,7 +490,7 @@ fn a_script_is_refused_for_an_orphan_of_its_session() {
 /// A script records the success of its step, and PostgreSQL's checkpointer syncs the files of its backends.
 #[test]
 fn a_program_stays_refused_when_the_worker_that_has_lost_a_change_exits() {
-    need::linux_at_least((6, 18), "changes that stay uncommitted");
+    need::uncommitted_changes();
     let pair = Pair::new("loss-worker");
     for (name, start) in [("group", Program::on as fn(&Path) -> Program), ("tree", Program::in_tree)] {
         pair.file(name, "original");

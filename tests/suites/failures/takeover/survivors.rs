@@ -41,7 +41,7 @@ impl Pair {
 
 #[test]
 fn the_index_of_a_log_never_outlives_its_frames() {
-    need::linux_at_least((6, 18), "changes that stay uncommitted");
+    need::uncommitted_changes();
     let pair = Pair::new("survivor-frames");
     let (mut writer, mut survivor) = (Program::on(pair.node.dir()), Program::on(pair.peer.dir()));
     writer.sql(&["pragma journal_mode=wal", "pragma synchronous=normal", ACCOUNTS, FILL]);
@@ -58,7 +58,7 @@ fn the_index_of_a_log_never_outlives_its_frames() {
 
 #[test]
 fn the_index_of_a_log_never_outlives_a_checkpoint() {
-    need::linux_at_least((6, 18), "changes that stay uncommitted");
+    need::uncommitted_changes();
     let pair = Pair::new("survivor-checkpoint");
     let mut writer = Program::on(pair.node.dir());
     let (mut report, mut survivor) = (Program::on(pair.peer.dir()), Program::on(pair.peer.dir()));
