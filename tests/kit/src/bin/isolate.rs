@@ -128,6 +128,15 @@ fn cpu_seconds() -> f64 {
     [usage.ru_utime, usage.ru_stime].iter().map(|time| time.tv_sec as f64 + time.tv_usec as f64 / 1e6).sum()
 }
 
+/// Whether `test` is in the fixed third of the tests on mounts that CI runs on the I/O path of older kernels. Only its
+/// name decides, so adding a test moves no other.
+fn draws_older_path(test: &Command) -> bool {
+    let is_on_mounts = test.get_program().to_string_lossy().contains("/mount_suites-");
+    let name = test.get_args().filter_map(|argument| argument.to_str()).find(|argument| argument.contains("::"));
+    let is_drawn = name.is_some_and(|name| name.bytes().map(u32::from).sum::<u32>().is_multiple_of(3));
+    is_on_mounts && is_drawn && std::env::var_os("LUNFS_DRAWS_PATH").is_some()
+}
+
 /// Returns whether the test has passed.
 fn run() -> io::Result<bool> {
     let mut arguments = std::env::args_os().skip(1);
@@ -138,7 +147,13 @@ fn run() -> io::Result<bool> {
     for signal in [libc::SIGINT, libc::SIGTERM, libc::SIGHUP] {
         signal_hook::flag::register(signal, Default::default())?;
     }
-    let test = Pid::from_child(&Command::new(program).args(arguments).spawn()?);
+    let mut command = Command::new(program);
+    command.args(arguments);
+    if draws_older_path(&command) {
+        eprintln!("isolate: this test runs with LUNFS_FUSE_MINOR=38");
+        command.env("LUNFS_FUSE_MINOR", "38");
+    }
+    let test = Pid::from_child(&command.spawn()?);
     let status = loop {
         if let Some((_, status)) = process::wait(WaitOptions::empty())?.filter(|(pid, _)| *pid == test) {
             break status;
