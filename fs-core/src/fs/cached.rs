@@ -4,7 +4,7 @@ use super::{Fs, OpFuture, ReadData};
 use crate::atime::AtimePolicy;
 use crate::glock::service::Name;
 use crate::ops;
-use crate::ops::data::ReadKind;
+use crate::ops::data::{PageUse, ReadKind};
 use crate::types::fast::boxed;
 use crate::types::{Caller, InodeNo, WriteFlags};
 
@@ -46,6 +46,15 @@ impl Fs {
     pub fn read_as(&self, ino: InodeNo, offset: u64, len: u32, kind: ReadKind) -> OpFuture<'_, ReadData> {
         boxed(move || async move {
             let data = ops::data::read_as(&self.volume, ino, offset, len, kind).await;
+            self.checked_read(data).await
+        })
+    }
+
+    /// As [`Fs::read_pages`] for pages that the cache may dirty. It also updates the access time.
+    #[doc(hidden)]
+    pub fn access_pages(&self, ino: InodeNo, offset: u64, len: u32) -> OpFuture<'_, ReadData> {
+        boxed(move || async move {
+            let data = ops::data::fill_pages(&self.volume, ino, offset, len, PageUse::AccessAndChange).await;
             self.checked_read(data).await
         })
     }

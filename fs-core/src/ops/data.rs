@@ -5,8 +5,8 @@ use crate::blocks::Edit;
 use crate::error::FsError;
 use crate::format::dinode::{Dinode, flags};
 use crate::format::meta::BlockKind;
-use crate::glock::served;
 use crate::glock::service::{Mode, Name};
+use crate::glock::{GlockGuard, served};
 use crate::inode::{beyond_eof, content, map, truncate};
 use crate::ops::attrs::{check_changeable, check_privileges, drop_privileges};
 use crate::ops::deferred;
@@ -94,7 +94,27 @@ pub async fn read_pages(
     len: u32,
     changes: bool,
 ) -> Result<ReadData, FsError> {
+    fill_pages(volume, ino, offset, len, if changes { PageUse::Change } else { PageUse::Read }).await
+}
+
+/// What the page cache does with the data of a read.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum PageUse {
+    Read,
+    Change,
+    /// As `Change`, and the read counts as an access.
+    AccessAndChange,
+}
+
+pub(crate) async fn fill_pages(
+    volume: &Volume,
+    ino: InodeNo,
+    offset: u64,
+    len: u32,
+    page_use: PageUse,
+) -> Result<ReadData, FsError> {
     let name = Name::inode(ino);
+    let changes = page_use != PageUse::Read;
     let mut guard =
         if changes { volume.glocks.lock_for_node(name).await? } else { volume.glocks.lock(name, Mode::Shared).await? };
     guard.note_read(offset);
@@ -106,9 +126,15 @@ pub async fn read_pages(
     let data = content::read(volume, &dinode, offset, len).await?;
     volume.disk.meter.file_read(data.len());
     volume.glocks.cache_pages(name, offset..offset.saturating_add(len.into()));
-    drop(guard);
-    // The access time is not updated. A demotion that invalidates the pages waits for this reply, so the read must not
-    // wait for a glock again.
+    // A demotion that invalidates the pages waits for this reply, so the read must not wait for a glock again. It can
+    // therefore update the access time only if it holds the glock exclusively already.
+    if page_use == PageUse::AccessAndChange
+        && is_access_time_due(volume, &dinode)
+        && let Some(_permit) = volume.gate.try_pass()
+        && !volume.is_read_only()
+    {
+        store_access_time(volume, ino, &mut guard).await?;
+    }
     Ok(data)
 }
 
@@ -164,9 +190,14 @@ pub async fn accessed(volume: &Volume, dinode: &Dinode) -> Result<(), FsError> {
     // Takes the same locks as a direct overwrite, so that neither waits for the other's I/O.
     let mut guard = volume.glocks.lock_for_node(Name::inode(dinode.ino)).await?;
     guard.yield_to_peers();
-    let _times = volume.disk.ranges.lock(dinode.ino, DINODE, RangeAccess::Write).await;
+    store_access_time(volume, dinode.ino, &mut guard).await
+}
+
+/// Sets the access time to the present. `guard` comes from `lock_for_node`.
+async fn store_access_time(volume: &Volume, ino: InodeNo, guard: &mut GlockGuard<'_>) -> Result<(), FsError> {
+    let _times = volume.disk.ranges.lock(ino, DINODE, RangeAccess::Write).await;
     guard.note_change();
-    let mut dinode = volume.dinode(dinode.ino).await?;
+    let mut dinode = volume.dinode(ino).await?;
     let mut stage = Stage::new(volume, dinode.ino);
     dinode.atime = stage.time();
     dinode.write_to(stage.edit(dinode.ino.addr(), BlockKind::DINODE).await?);

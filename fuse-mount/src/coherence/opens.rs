@@ -59,8 +59,9 @@ impl Coherence {
         let checked = async {
             self.fs.open(ino, flags, caller).await?;
             self.choose_caching(node, &mut opened, flags, false).await;
-            // Cached reads do not reach the daemon, so the open updates atime.
-            let reads_cache = self.mode == CacheMode::Cached && !opened.direct;
+            // Cached reads do not reach the daemon, so a read-only open updates atime. A writer may never read, so its
+            // READs do that instead.
+            let reads_cache = self.mode == CacheMode::Cached && !opened.direct && !flags.write;
             if reads_cache && !requester::intent().keeps_atime && self.fs.access(ino).await? {
                 self.invalidate_attributes(node);
             }

@@ -18,7 +18,8 @@ use crate::coherence::cache::{CacheMode, KernelCache};
 use crate::coherence::kernel::Destination;
 use crate::coherence::kernel_versions::MmapSupport;
 use crate::coherence::{CachePolicy, Coherence};
-use crate::kernel::{Errno, FuseNodeId, Process, Reader, requester};
+use crate::kernel::requester::{self, AccessMode};
+use crate::kernel::{Errno, FuseNodeId, Process, Reader};
 
 fn unless_direct(kind: ReadKind) -> ReadKind {
     if requester::intent().is_direct { ReadKind::Direct } else { kind }
@@ -70,7 +71,13 @@ impl Coherence {
             return self.read_directly(cache, ino, range, len).await;
         }
         let reading = cache.begin_read(FuseNodeId(ino.get()), range).await?;
-        let data = self.fs.read_pages(ino, offset, len, reading.is_writable).await?;
+        // A read-only open has counted as an access already.
+        let intent = requester::intent();
+        let data = if reading.is_writable && intent.access != AccessMode::Read && !intent.keeps_atime {
+            self.fs.access_pages(ino, offset, len).await?
+        } else {
+            self.fs.read_pages(ino, offset, len, reading.is_writable).await?
+        };
         let end = offset.saturating_add(data.len() as u64);
         cache.note_read(FuseNodeId(ino.get()), end);
         if (data.len() as u64) < u64::from(len) {
