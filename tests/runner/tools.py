@@ -59,6 +59,7 @@ TEST_PACKAGES = {
         "xmllint": "libxml2-utils",
     },
     "program_failures": {"/usr/lib/postgresql/*/bin/initdb": "postgresql"},
+    "programs::mail": {"/usr/lib/dovecot/imap": "dovecot-imapd", "/usr/lib/dovecot/lmtp": "dovecot-lmtpd"},
     "service_database": {"/lib/systemd/systemd": "systemd", "/usr/lib/postgresql/*/bin/initdb": "postgresql"},
     "service_supervision": {"nginx": "nginx-light"},
     "service_units": {"/lib/systemd/systemd": "systemd"},

@@ -51,7 +51,8 @@ impl MmapSupport {
             _ if intent.is_direct => false,
             AccessMode::Read => is_worthwhile || self != Self::Direct,
             AccessMode::ReadWrite => self == Self::WriteThrough || is_worthwhile && self == Self::Direct,
-            // The kernel would split an append at a page boundary, and cache it at an outdated offset.
+            // The kernel would split an append at a page boundary, and a peer's append could land between the parts.
+            // It would also cache the data at an outdated offset.
             AccessMode::Write | AccessMode::ReadAppend => false,
         }
     }

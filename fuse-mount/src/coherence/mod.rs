@@ -48,10 +48,12 @@ mod table;
 mod timeouts;
 mod unshared;
 
-use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::collections::BTreeSet;
+use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, OnceLock};
 
 use fs_core::fs::Fs;
+use parking_lot::Mutex;
 
 use crate::kernel::FuseNodeId;
 use attributes::FailedWrites;
@@ -76,7 +78,8 @@ pub(crate) struct Coherence {
     failed_writes: FailedWrites,
     /// Numbers the open file descriptions.
     opens: AtomicU64,
-    has_warned_of_mappings: AtomicBool,
+    /// The causes of unmappable opens that the log has named.
+    explained_causes: Mutex<BTreeSet<&'static str>>,
     pub(crate) omits_opens: bool,
     /// The mount has the option `rdwr=cached`.
     pub(crate) caches_read_write: bool,
@@ -94,7 +97,7 @@ impl Coherence {
             kernel: OnceLock::new(),
             failed_writes: FailedWrites::default(),
             opens: AtomicU64::new(0),
-            has_warned_of_mappings: AtomicBool::new(false),
+            explained_causes: Mutex::default(),
             omits_opens: false,
             caches_read_write: false,
         }

@@ -9,7 +9,7 @@ use super::cache::CacheMode;
 use super::handles::{KIND_BITS, MAPPER, READDIR_CACHE, READER, WRITER, kind_of};
 use super::kernel_versions::MmapSupport;
 use super::{CachePolicy, Coherence};
-use crate::kernel::requester::{self, AccessMode};
+use crate::kernel::requester::{self, AccessMode, Intent};
 use crate::kernel::{Errno, FuseNodeId, Opened};
 
 impl Coherence {
@@ -116,27 +116,35 @@ impl Coherence {
                 !flags.write && (self.fs.records_each_access(false) || has_writers && self.fs.is_frozen());
             opened.direct = needs_daemon || !mappings.caches(intent, is_worthwhile);
         }
-        if can_map && opened.direct && mappings != MmapSupport::Direct {
-            self.warn_of_mappings(node, mappings);
+        tracing::trace!(inode = node.0, ?intent.access, opened.direct, "file opened");
+        if opened.direct && mappings != MmapSupport::Direct && intent.access != AccessMode::Write {
+            self.explain_unmappable(node, mappings, intent);
         }
     }
 
-    /// Logs once that `MAP_SHARED` would fail on this open. The kernel refuses such a mapping without a request, so the
-    /// daemon can only explain it in advance.
-    fn warn_of_mappings(&self, node: FuseNodeId, mappings: MmapSupport) {
-        if self.has_warned_of_mappings.swap(true, Ordering::Relaxed) {
-            return;
-        }
-        let (cause, remedy) = match mappings {
-            _ if self.mode == CacheMode::Strict => ("the mount has coherence=strict", "mount without that option"),
-            MmapSupport::WriteThrough => ("it is open with O_APPEND or O_DIRECT", "map a descriptor without them"),
-            _ => ("this kernel's writeback cannot be ordered", "mount with -o single"),
+    /// Logs once for each cause that `MAP_SHARED` would fail on this open. The kernel refuses such a mapping without a
+    /// request, so the daemon can only explain it in advance.
+    fn explain_unmappable(&self, node: FuseNodeId, mappings: MmapSupport, intent: Intent) {
+        let (cause, remedy) = if self.mode == CacheMode::Strict {
+            ("the mount has coherence=strict", "mount without that option")
+        } else if intent.is_direct {
+            ("it is open with O_DIRECT", "map a descriptor without that flag")
+        } else if intent.access == AccessMode::Read && self.fs.records_each_access(false) {
+            ("the mount has strictatime", "mount without that option")
+        } else if intent.access == AccessMode::Read {
+            ("it was opened on a frozen volume beside a writer", "open it again after the thaw")
+        } else if mappings == MmapSupport::WriteThrough {
+            ("it is open with O_APPEND", "map a descriptor without that flag (for Dovecot, set mmap_disable = yes)")
+        } else {
+            ("this kernel's writeback cannot be ordered", "mount with -o single")
         };
-        tracing::info!(
-            inode = node.0,
-            "mmap with MAP_SHARED would fail with ENODEV on this file because {cause}; if a program needs it, {remedy} \
-             or use Linux 6.12 or later. This is logged once"
-        );
+        if self.explained_causes.lock().insert(cause) {
+            tracing::info!(
+                inode = node.0,
+                "mmap with MAP_SHARED would fail with ENODEV on this file because {cause}; if a program needs it, \
+                 {remedy} or use Linux 6.12 or later. This is logged once"
+            );
+        }
     }
 
     /// Serves RELEASE and RELEASEDIR.

@@ -53,8 +53,14 @@ fn fuse((major, minor): (u32, u32)) -> Vec<Finding> {
     if (major, minor) < (7, features::FUSE_MINOR_OLDEST) {
         return vec![Finding::problem(CHECK, format!("FUSE {major}.{minor} is too old."), "Use Linux 5.4 or later.")];
     }
-    let mappings = if features::supports_shared_mappings(minor) {
+    let mappings = if features::maps_direct_opens(minor) {
         Finding::ok(CHECK, "Shared mappings (MAP_SHARED) are supported.")
+    } else if features::supports_shared_mappings(minor) {
+        Finding::ok(
+            CHECK,
+            "Shared mappings (MAP_SHARED) are supported, except on descriptors with O_APPEND or O_DIRECT, which need \
+             Linux 6.12. Dovecot therefore needs mmap_disable = yes.",
+        )
     } else {
         Finding::warning(
             CHECK,

@@ -218,10 +218,10 @@ fn a_file_with_a_blocked_writer_stays_readable_on_a_frozen_volume() {
 #[test]
 fn an_open_that_an_old_kernel_cannot_map_is_logged() {
     let _watchdog = Watchdog::minutes("the log of refused mappings", 5);
-    for flag in [OFlags::APPEND, OFlags::DIRECT] {
+    for (flag, cause) in [(OFlags::APPEND, "open with O_APPEND"), (OFlags::DIRECT, "open with O_DIRECT")] {
         let Some(nodes) = nodes_with(OLD_KERNEL) else { return };
         drop(rustix::fs::open(nodes.dir(0).join("file"), OFlags::CREATE | OFlags::RDWR | flag, Mode::RWXU).unwrap());
-        let is_logged = || nodes.mounts[0].log().contains("O_APPEND or O_DIRECT");
+        let is_logged = || nodes.mounts[0].log().contains(cause);
         until("the daemon has logged the cause", Duration::from_secs(30), is_logged);
         nodes.end();
     }

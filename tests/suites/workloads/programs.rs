@@ -10,6 +10,7 @@ mod archives;
 mod build;
 mod git;
 mod io;
+mod mail;
 mod mixed;
 mod nginx;
 mod postgres;
