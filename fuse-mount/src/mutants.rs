@@ -79,6 +79,12 @@ mutant::declare! {
         ExemptPathWalk,
         /// A write-through stores the zeroes that a new size has put into its page.
         TrustZeroedWrite,
+        /// A write-through without a readable buffer stores the zeroes that a writeback has put into its page.
+        TrustUnsettledZeroes,
+        /// The inode lock settles no zeroing, so later writes of zeroes fail.
+        KeepZeroings,
+        /// A page that was read between two writers does not count as up to date.
+        LoseInheritedPage,
         /// The last page stays cached during a write-through that extends it.
         KeepExtendedPage,
         /// Writeback stores the zeroes that a local resize has put over a peer's append.

@@ -30,6 +30,11 @@ pub trait Kernel: std::fmt::Debug + Send + Sync {
     /// Waits for the replies to the writeback of `range` that the kernel has sent. `None` on a kernel whose
     /// invalidation already waits for them.
     fn await_writeback(&self, node: FuseNodeId, range: Range<u64>) -> Option<KernelCall<()>>;
+    /// Whether the kernel is known to write back copies of pages. Such a writeback zeroes nothing.
+    fn writes_back_copies(&self) -> bool {
+        false
+    }
+
     /// Returns when the daemon has started every request that the kernel has queued. The kernel must know one of
     /// `files`.
     fn await_queued(&self, files: Vec<FuseNodeId>) -> KernelCall<()>;
@@ -83,6 +88,23 @@ pub struct MountProbe {
     /// The attributes that the daemon has replied to the probing thread.
     pub(super) reported: Mutex<Option<AttributeSnapshot>>,
     pub lookup: Option<ForcedLookup>,
+}
+
+/// The receiver of a reply with a smaller size.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Shrinker {
+    Thread(u32),
+    /// The address of a probe. Its thread goes on to serve others.
+    Probe(usize),
+}
+
+impl Shrinker {
+    /// A thread that the daemon cannot see. It never ends.
+    pub(super) const UNKNOWN: Self = Self::Thread(0);
+
+    pub(super) fn of_probe(probe: &MountProbe) -> Self {
+        Self::Probe(std::ptr::from_ref(probe).addr())
+    }
 }
 
 /// A lookup in the probe's directory that makes the kernel revalidate a dentry.

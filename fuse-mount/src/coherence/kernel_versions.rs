@@ -5,10 +5,13 @@
 //! | Mainline | Behaviour | Guard |
 //! | --- | --- | --- |
 //! | before 6.15 | SETATTR replies override an invalidation; LINK replies always do | They get no timeout |
-//! | from 6.17 | Writeback zeroes a folio beyond `i_size` | `pages::zeroing` |
+//! | from 6.17 | Writeback zeroes a folio beyond `i_size` | `pages::zeroing`, `pages::zeroed_writes` |
 //! | from 7.3 | A call that raises `i_size` zeroes the pages from the old size on | `pages::zeroing` |
 //! | from 7.3 | A failed cached write stays visible | `Unshared::write_failed`, `KernelCache::discard_unwritten` |
 //! | from 7.3 | An aborted connection accepts no notification | The guardian invalidates before it aborts |
+//!
+//! One exception: if FUSE's version and `/proc/vmstat` both show that writeback sends copies of pages, a splice is not
+//! refused for racing with it. The zeroing belongs to iomap's writeback, which needs the pages themselves.
 //!
 //! A version only enables a feature or a shortcut. A backport of these goes unused:
 //!

@@ -30,6 +30,7 @@ impl Coherence {
         if let Some(cache) = self.shared() {
             cache.repeat_missed_invalidations();
             cache.attribute_barrier(node).await.inspect_err(|_| self.close(node, opened.handle))?;
+            self.settle_shrinking(node).await;
         }
         Ok(opened)
     }

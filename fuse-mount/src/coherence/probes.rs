@@ -9,7 +9,7 @@ use fs_core::interrupt;
 use parking_lot::Mutex;
 
 use super::cache::KernelCache;
-use super::kernel::{Action, AttributeSnapshot, ForcedLookup, MountProbe, ProbeError};
+use super::kernel::{Action, AttributeSnapshot, ForcedLookup, MountProbe, ProbeError, Shrinker};
 use crate::kernel::{Errno, FuseNodeId, requester};
 
 pub(super) const WARN_AFTER: Duration = Duration::from_secs(10);
@@ -71,11 +71,20 @@ impl KernelCache {
         node: FuseNodeId,
         action: Action,
     ) -> Result<Option<(AttributeSnapshot, Option<AttributeSnapshot>)>, Errno> {
-        let Some((kernel, probe)) = self.kernel().zip(self.new_probe(kernel_size, node, action, None)) else {
-            return Ok(None);
-        };
+        let Some(probe) = self.new_probe(kernel_size, node, action, None) else { return Ok(None) };
+        self.run_probe(probe).await
+    }
+
+    pub(super) async fn run_probe(
+        &self,
+        probe: Arc<MountProbe>,
+    ) -> Result<Option<(AttributeSnapshot, Option<AttributeSnapshot>)>, Errno> {
+        let Some(kernel) = self.kernel() else { return Ok(None) };
         match self.while_serving(kernel.probe(Arc::clone(&probe))).await.ok_or(Errno::IO)? {
-            Ok(found) => Ok(Some((found, *probe.reported.lock()))),
+            Ok(found) => {
+                self.end_shrinker(probe.node, Shrinker::of_probe(&probe));
+                Ok(Some((found, *probe.reported.lock())))
+            }
             Err(ProbeError::Request(errno)) => Err(errno),
             Err(ProbeError::Unreachable(error)) => {
                 if !self.has_warned_of_probes.swap(true, Ordering::Relaxed) {

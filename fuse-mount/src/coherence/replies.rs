@@ -132,6 +132,7 @@ impl Coherence {
             return Ok(Attributes { attr, valid: Duration::ZERO });
         }
         cache.attribute_barrier(node).await?;
+        self.settle_shrinking(node).await;
         let limit = if cached_mtime.is_some() { Duration::ZERO } else { FOREVER };
         Ok(Attributes {
             attr,

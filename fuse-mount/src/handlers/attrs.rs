@@ -19,6 +19,7 @@ impl Handlers {
 
     /// SETATTR.
     pub async fn setattr(&self, node: FuseNodeId, change: &SetAttr, process: Process) -> Result<Attributes, Errno> {
+        let _lock = self.coherence.hold_inode_lock(node);
         let mut replacement = self.coherence.replace_attributes(node);
         if change.size_bytes.is_some() {
             replacement.mark_truncation().await;

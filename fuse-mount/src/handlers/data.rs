@@ -44,6 +44,7 @@ impl Handlers {
     /// LSEEK for data or a hole.
     pub async fn seek(&self, node: FuseNodeId, offset_bytes: i64, target: SeekTarget) -> Result<i64, Errno> {
         let offset = u64::try_from(offset_bytes).map_err(|_| Errno::NXIO)?;
+        let _lock = self.coherence.hold_inode_lock(node);
         // Write back dirty mappings first, so that their data does not appear as a hole.
         let _excluded = self.coherence.exclude_pages(node, ALL).await;
         let found = self.fs.seek(self.inode(node)?, offset, target).await.map_err(to_errno)?;
@@ -52,6 +53,7 @@ impl Handlers {
 
     /// FSYNC and FSYNCDIR.
     pub async fn fsync(&self, node: FuseNodeId) -> Result<(), Errno> {
+        let _lock = self.coherence.hold_inode_lock(node);
         self.coherence.await_tail(node).await?;
         self.fs.fsync(self.inode(node)?).await.map_err(to_errno)
     }
@@ -61,6 +63,7 @@ impl Handlers {
         if self.coherence.has_writeback(node) {
             return self.fsync(node).await;
         }
+        let _lock = self.coherence.hold_inode_lock(node);
         self.coherence.await_tail(node).await?;
         self.fs.fdatasync(self.inode(node)?).await.map_err(to_errno)
     }

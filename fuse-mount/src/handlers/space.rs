@@ -43,6 +43,8 @@ impl Handlers {
         interruption: Interruption,
     ) -> Result<u64, Errno> {
         let len_bytes = if self.coherence.mode.is_shared() { len_bytes.min(SHARED_COPY_MAX_BYTES) } else { len_bytes };
+        // Taken before the check, because the kernel has written back the range also if the copy is refused.
+        let _lock = self.coherence.hold_inode_lock(target.0);
         self.check_page_alignment(target, len_bytes).await?;
         let end = target.1.saturating_add(len_bytes);
         let _overwrite = self.coherence.begin_overwrite(target.0, end, Some(target.1..end)).await;

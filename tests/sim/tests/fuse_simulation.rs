@@ -80,6 +80,10 @@ fn scripted_races_detect_their_mutant_on_each_affected_kernel() {
         (Script::Gap, "KeepStaleTail", None),
         (Script::GapBesideResize, "TrustExposedPages", None),
         (Script::LateExtension, "CacheReadWrite,KeepExtendedPage", None),
+        (Script::ExtensionOfInheritedPage, "CacheReadWrite,LoseInheritedPage", None),
+        (Script::SplicedZeroes, "CacheReadWrite,KeepZeroings", None),
+        (Script::SpliceBesideTruncation, "CacheReadWrite,TrustUnsettledZeroes", None),
+        (Script::SpliceBesideWriteback, "CacheReadWrite,TrustUnsettledZeroes", None),
         (Script::FaultBesideResize, "FailReadBesideResize", None),
         (Script::Blackout, "IgnoreBlockedPages", None),
     ] {
@@ -99,6 +103,10 @@ fn cached_read_write_descriptors_lose_no_data_on_current_kernels() {
         assert_eq!(check_script(script, Generation::Current, "CacheReadWrite"), Ok(()));
         let broken = check_script(script, Generation::Current, "CacheReadWrite,TrustZeroedWrite");
         assert_eq!(broken, Err("the rule is broken".into()));
+    }
+    let splices = [Script::SplicedZeroes, Script::SpliceBesideTruncation, Script::SpliceBesideWriteback];
+    for script in splices.into_iter().chain([Script::ExtensionOfInheritedPage]) {
+        assert_eq!(check_script(script, Generation::Current, "CacheReadWrite"), Ok(()), "{script:?}");
     }
     let is_suitable = |seed: &u64| {
         let setup = setup(*seed);

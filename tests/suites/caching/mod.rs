@@ -7,6 +7,7 @@
 //! - `notifications`: how the running kernel reacts to each FUSE notification.
 //! - `open_files`: a file stays open on one node while another node changes it.
 //! - `removed_elsewhere`: one node removes or moves a file or directory that another node uses or has cached.
+//! - `write_through`: descriptors that write through the page cache give the same results as direct ones.
 
 mod cache_coherence;
 mod cache_protocol;
@@ -17,3 +18,4 @@ mod kernel_traces;
 mod notifications;
 mod open_files;
 mod removed_elsewhere;
+mod write_through;

@@ -162,6 +162,8 @@ impl Coherence {
         }
         cache.read_and_report(node, async { self.fs.getattr(ino).await.map_err(Errno::from) }).await?;
         // On a frozen volume, a pending update waits for the thaw with the inode lock held.
-        if self.fs.is_frozen() { cache.attribute_barrier(node).await } else { cache.lock_barrier(node).await }
+        if self.fs.is_frozen() { cache.attribute_barrier(node).await } else { cache.lock_barrier(node).await }?;
+        self.settle_shrinking(node).await;
+        Ok(())
     }
 }

@@ -7,7 +7,7 @@ use fs_core::attr::{Attr, FileKind};
 use super::cached::{CachedAttributes, owner_of};
 use super::size::SizeState;
 use crate::coherence::cache::KernelCache;
-use crate::coherence::kernel::AttributeSnapshot;
+use crate::coherence::kernel::{AttributeSnapshot, Shrinker};
 use crate::coherence::table::CachedInode;
 use crate::kernel::{Errno, FuseNodeId, requester};
 
@@ -78,7 +78,8 @@ impl KernelCache {
         if attr.kind == FileKind::Regular {
             cached.size.report(attr.size_bytes);
             if let Some(file) = inode.file.as_mut().filter(|_| cached.size.may_be_larger()) {
-                file.note_shrinking(attr.size_bytes);
+                let shrinker = probe.as_deref().map_or(Shrinker::Thread(requester::thread()), Shrinker::of_probe);
+                file.note_shrinking(attr.size_bytes, shrinker);
             }
         }
         if let Some(probe) = probe.filter(|probe| probe.node == node) {

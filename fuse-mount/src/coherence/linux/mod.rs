@@ -17,8 +17,8 @@ use tokio::runtime::Handle;
 use super::kernel::{AttributeSnapshot, Destination, Kernel, KernelCall, MountProbe, ProbeError};
 use crate::caller::{self, DataRequest, ThreadState};
 use crate::kernel::{FuseNodeId, FuseProtocol, Notifier};
-use crate::system::connection;
 use crate::system::mountinfo::FsId;
+use crate::system::{connection, features};
 pub(crate) use probe::execute as execute_probe;
 
 #[derive(Debug)]
@@ -75,6 +75,10 @@ impl Kernel for Linux {
         self.notifier
             .has_late_writes()
             .then(|| self.spawn_call(move |kernel| kernel.wait_for_late_writes(node, &range)))
+    }
+
+    fn writes_back_copies(&self) -> bool {
+        self.notifier.has_late_writes() && features::counts_writeback_copies() == Some(true)
     }
 
     fn await_queued(&self, files: Vec<FuseNodeId>) -> KernelCall<()> {

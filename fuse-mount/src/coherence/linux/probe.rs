@@ -238,11 +238,17 @@ fn run_action(inode: &OwnedFd, action: Action) -> io::Result<()> {
         Action::Refresh => drop(stat(inode, AtFlags::STATX_FORCE_SYNC)?),
         Action::PassInodeLock => {
             let path = format!("/proc/thread-self/fd/{}", inode.as_raw_fd());
-            // This takes the inode lock and then fails, without opening the file. A read-only mount refuses it before
-            // taking the lock, so a seek to the end takes the lock there.
-            if rustix::fs::removexattr(&path, "lunfs.probe") == Err(Errno::ROFS) {
-                let file = rustix::fs::open(&path, OFlags::RDONLY | OFlags::CLOEXEC, Mode::empty())?;
-                rustix::fs::seek(file, SeekFrom::End(0))?;
+            // This takes the inode lock and then fails, without opening the file. The kernel checks no permission in
+            // that namespace, so it sends no GETATTR, whose reply could drop the file's pages. A read-only mount
+            // refuses the call before taking the lock, so a seek to the end takes the lock there.
+            match rustix::fs::removexattr(&path, "system.lunfs.probe") {
+                Err(Errno::ROFS) => {
+                    let file = rustix::fs::open(&path, OFlags::RDONLY | OFlags::CLOEXEC, Mode::empty())?;
+                    rustix::fs::seek(file, SeekFrom::End(0))?;
+                }
+                // These precede the lock.
+                Err(error @ (Errno::NOENT | Errno::NOMEM)) => return Err(error.into()),
+                _ => {}
             }
         }
     }

@@ -6,6 +6,8 @@ use tokio::sync::oneshot;
 
 use super::ranges::{ALL, RangeSuperset, overlap, pages_of};
 use super::reading::AdmittedRead;
+use super::zeroed_parts::Zeroings;
+use crate::coherence::kernel::Shrinker;
 use crate::kernel::FuseNodeId;
 
 const FOLIO_MAX_BYTES: u64 = 2 << 20;
@@ -52,7 +54,7 @@ pub(crate) struct CachedFile {
     /// Tasks that are invalidating pages. GETATTR waits for them, so that readers wait without holding a page.
     pub(super) invalidators: usize,
     pub(super) refills: Refills,
-    /// The pages that READs may have brought up to date while the file had a writer.
+    /// The writable pages that READs may have brought up to date.
     pub(super) filled: RangeSuperset,
     /// The offset from which the kernel may zero data in cached pages, and the number of tasks that will invalidate
     /// those pages.
@@ -60,8 +62,7 @@ pub(crate) struct CachedFile {
     pub(super) exposures: usize,
     /// The parts of write-throughs that a writeback in progress may have zeroed, until their folios are invalidated.
     pub(super) extensions: Vec<Range<u64>>,
-    /// The parts of folios that the kernel zeroes when it applies a smaller size.
-    pub(super) zeroed_parts: RangeSuperset,
+    pub(super) zeroings: Zeroings,
     /// The pages of a write-through that is being executed. No READ of them is admitted.
     pub(super) writing: Option<Range<u64>>,
 }
@@ -79,6 +80,7 @@ impl CachedFile {
         !self.has_pages()
             && self.reading.is_empty()
             && self.parked.is_empty()
+            && self.zeroings.is_idle()
             && self.opens + self.writers + self.stale_tails + self.invalidations + self.invalidators + self.exposures
                 == 0
     }
@@ -105,12 +107,11 @@ impl CachedFile {
         size..filled.map_or(pages_of(&(size..size)).end, |part| part.end)
     }
 
-    /// Records that a reply may lower `i_size` to `size`, or that a writeback has ended there. The kernel zeroes the
-    /// rest of that folio.
-    pub(crate) fn note_shrinking(&mut self, size: u64) {
+    /// Records that a reply to `shrinker` may lower `i_size` to `size`. The kernel zeroes the rest of that folio.
+    pub(crate) fn note_shrinking(&mut self, size: u64, shrinker: Shrinker) {
         let rest = self.rest_of_folio(size);
         if self.mappers > 0 && !rest.is_empty() {
-            self.zeroed_parts.insert(rest);
+            self.zeroings.note_shrinking(rest, shrinker);
         }
     }
 
@@ -142,6 +143,9 @@ impl CachedFile {
             let is_only_reader = self.refills.ranges.is_empty() || self.refills.thread == thread;
             self.refills.thread = if is_only_reader { thread } else { 0 };
             self.refills.ranges.insert(range.clone());
+        }
+        // Writable pages outlast their writer, and the next one keeps them.
+        if self.writers > 0 || self.is_writable && !mutant!(LoseInheritedPage) {
             self.filled.insert(range.clone());
         }
         self.reading.push(range);

@@ -11,9 +11,9 @@
 //! * Read-only pages are invalidated before the first writer opens the file. So a node that waits for the exclusive
 //!   glock has no pages that a demotion would wait for.
 //!
-//! `state` and `file` hold the state, and `requests` has the entry points for READ and WRITE. `reading` admits READs
-//! and `invalidation` invalidates pages. `write_through`, `zeroing` and `destination` each guard against one kind of
-//! race.
+//! `state`, `file` and `zeroed_parts` hold the state, and `requests` has the entry points for READ and WRITE. `reading`
+//! admits READs and `invalidation` invalidates pages. `write_through`, `zeroing`, `zeroed_writes` and `destination`
+//! each guard against one kind of race.
 
 mod destination;
 mod file;
@@ -26,6 +26,8 @@ mod state;
 #[cfg(test)]
 mod tests;
 mod write_through;
+mod zeroed_parts;
+mod zeroed_writes;
 mod zeroing;
 
 use std::ops::Range;
@@ -43,7 +45,7 @@ pub(super) use file::CachedFile;
 pub(super) use invalidation::PageInvalidation;
 pub(super) use mappings::KernelMappings;
 pub(crate) use ranges::ALL;
-use ranges::{RangeSuperset, pages_of};
+use ranges::pages_of;
 pub(super) use state::PageState;
 
 /// An invalidation that takes longer is waiting for a parked READ, or writing back many pages. In the second case
@@ -207,7 +209,7 @@ impl KernelCache {
             file.writers = file.writers.saturating_sub(usize::from(is_writer));
             file.mappers = file.mappers.saturating_sub(usize::from(can_map));
             if file.mappers == 0 {
-                file.zeroed_parts = RangeSuperset::default();
+                file.zeroings.remove(&ALL);
             }
         });
         if table.with_file(node, |file, _| file.mappers == 0) {

@@ -13,6 +13,7 @@ use fs_core::ops::data::ReadKind;
 
 use super::invalidation::PageInvalidation;
 use super::ranges::ALL;
+use super::zeroed_writes::InodeLockHolder;
 use crate::coherence::attributes::{SizeEffect, UpdateGuard};
 use crate::coherence::cache::{CacheMode, KernelCache};
 use crate::coherence::kernel::Destination;
@@ -32,6 +33,7 @@ pub(crate) struct Overwrite<'a> {
     privileges_dropped: u64,
     invalidation: Option<PageInvalidation>,
     update: Option<UpdateGuard<'a>>,
+    _lock: Option<InodeLockHolder<'a>>,
 }
 
 impl Drop for Overwrite<'_> {
@@ -156,6 +158,8 @@ impl Coherence {
         end: u64,
         excluded: Option<Range<u64>>,
     ) -> Overwrite<'_> {
+        // A write with `O_DIRECT` may be asynchronous, and then holds no inode lock.
+        let lock = if requester::intent().is_direct { None } else { self.hold_inode_lock(node) };
         let mut update = None;
         if let Some(cache) = self.shared() {
             cache.yield_to_barrier(node).await;
@@ -170,7 +174,8 @@ impl Coherence {
             }
             invalidation = self.exclude_pages(node, range).await;
         }
-        Overwrite { coherence: self, node, privileges_dropped: self.fs.privileges_dropped(), invalidation, update }
+        let privileges_dropped = self.fs.privileges_dropped();
+        Overwrite { coherence: self, node, privileges_dropped, invalidation, update, _lock: lock }
     }
 
     /// Serves WRITE.
@@ -240,22 +245,22 @@ impl Coherence {
         &self,
         cache: &Arc<KernelCache>,
         ino: InodeNo,
-        (offset, mut data): (u64, Vec<u8>),
+        (offset, data): (u64, Vec<u8>),
         flags: WriteFlags,
         caller: Caller,
     ) -> Result<u32, Errno> {
         let node = FuseNodeId(ino.get());
         let beyond_size = cache.cached_beyond_size(node, &(offset..offset.saturating_add(data.len() as u64))).await?;
+        let restored = cache.restore_zeroed(node, (offset, &data), beyond_size.clone(), flags.append).await?;
         let mut write = cache.begin_write_through(node, offset, &data, beyond_size.as_ref()).await;
-        let was_zeroed = cache.restore_zeroed(node, offset, &mut data, beyond_size, flags.append).await?;
         // If O_APPEND was set after the open, the kernel's `i_size` may be outdated.
-        if flags.append || was_zeroed {
+        if flags.append || restored.is_some() {
             write.mark_suspect();
         }
-        Ok(self.fs.write_through(ino, offset, data, flags, caller).await?)
+        Ok(self.fs.write_through(ino, offset, restored.unwrap_or(data), flags, caller).await?)
     }
 
-    fn may_write_through(&self) -> bool {
+    pub(super) fn may_write_through(&self) -> bool {
         let mappings = self.kernel.get().map(|kernel| MmapSupport::of(kernel.protocol()));
         self.caches_read_write && self.mode == CacheMode::Cached || mappings == Some(MmapSupport::WriteThrough)
     }
@@ -296,6 +301,9 @@ impl Coherence {
             && !mutant!(KeepStaleTail)
         {
             cache.invalidate_tail(node, range.end - 1);
+        }
+        if self.may_write_through() {
+            cache.settle_zeroings(node).await;
         }
         if is_complete { Ok(written.len) } else { Err(Errno::IO) }
     }

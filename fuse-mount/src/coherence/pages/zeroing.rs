@@ -6,8 +6,8 @@
 //!   such calls have ended. If one of them waits for the READ, the pages are *exposed* until their invalidation, and
 //!   their writeback is compared with the file. A zero that replaces the file's data may come from the kernel or from a
 //!   store, so that writeback fails with EIO.
-//! * A write-through extends the file. Its folio is invalidated first, and its data compared with the writer's buffer.
-//!   If the write cannot wait for that invalidation, a writeback that has zeroes in place of all its data fails too.
+//! * A write-through extends the file. Its folio is invalidated first, and `zeroed_writes` checks its data. If the
+//!   write cannot wait for that invalidation, a writeback that has zeroes in place of all its data fails too.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -19,7 +19,7 @@ use super::ranges::{overlap, pages_of};
 use super::{STUCK_AFTER, YIELD_MAX};
 use crate::coherence::cache::KernelCache;
 use crate::coherence::kernel::Action;
-use crate::kernel::{Errno, FuseNodeId, requester};
+use crate::kernel::{Errno, FuseNodeId};
 
 /// Compares `data`, which begins at a page boundary, with the `stored` bytes from index `zeroable` on. In each page
 /// where a zero has replaced a stored byte, that whole part is reset to the stored bytes. Returns false if there is
@@ -183,85 +183,6 @@ impl KernelCache {
             );
         }
         Ok(is_complete)
-    }
-
-    /// Records that a writeback ends at `end`. If that is `i_size`, zeroes in a write to the rest of that folio may
-    /// come from the kernel.
-    pub(super) fn note_zeroed_tail(&self, node: FuseNodeId, end: u64) {
-        if !pages_of(&(end..end)).is_empty() {
-            self.with_file(node, |file| file.note_shrinking(end));
-        }
-    }
-
-    /// The part of a write-through that a writeback can zero: beyond `i_size`, in a folio that a mapping can dirty.
-    ///
-    /// # Errors
-    /// That of the probe.
-    pub(super) async fn cached_beyond_size(
-        &self,
-        node: FuseNodeId,
-        write: &Range<u64>,
-    ) -> Result<Option<Range<u64>>, Errno> {
-        let size = match self.with_attributes(node, |cached| (cached.size.exact(), cached.read_end())) {
-            Some((Some(size), _)) => size,
-            Some((None, read_end)) => self.probe(node, Action::Nothing).await?.map_or(read_end, |it| it.0.size),
-            None => return Ok(None),
-        };
-        Ok(self.with_file(node, |file| {
-            let rest = file.rest_of_folio(size);
-            let page = pages_of(&(size..size));
-            let part = rest.start.max(write.start)..rest.end.min(write.end);
-            if !part.is_empty() && file.reading.is_empty() && !file.has_cached(&rest) {
-                file.filled.remove(&pages_of(&rest));
-            }
-            let is_up_to_date = file.filled.overlaps(&part) || write.start <= page.start && page.end <= write.end;
-            (!part.is_empty() && is_up_to_date && !mutant!(KeepExtendedPage)).then_some(part)
-        }))
-    }
-
-    /// Restores data of a write-through that the kernel may have zeroed. A writeback, or a thread that learns of a
-    /// peer's truncation, zeroes the part of a folio to which the writer may just have copied its data. This rereads
-    /// such zero bytes from the writer's buffer, and returns whether any of them differed.
-    ///
-    /// # Errors
-    /// `EINTR`, once, if the buffer cannot be read.
-    pub(super) async fn restore_zeroed(
-        &self,
-        node: FuseNodeId,
-        offset: u64,
-        data: &mut [u8],
-        beyond_size: Option<Range<u64>>,
-        is_append: bool,
-    ) -> Result<bool, Errno> {
-        let Some(kernel) = self.kernel().filter(|_| !mutant!(TrustZeroedWrite)) else { return Ok(false) };
-        let range = offset..offset.saturating_add(data.len() as u64);
-        let mut was_zeroed = false;
-        let index = |at: u64| usize::try_from(at - offset).unwrap_or(usize::MAX);
-        let zeroed_parts = self
-            .with_file(node, |file| file.zeroed_parts.within(&range).map(|zeroed| (zeroed, true)).collect::<Vec<_>>());
-        let exposed = beyond_size.map(|part| (part, false));
-        for (zeroed, is_truncated) in zeroed_parts.into_iter().chain(exposed) {
-            let Some(part) = data.get_mut(index(zeroed.start)..index(zeroed.end)).filter(|it| it.contains(&0)) else {
-                continue;
-            };
-            // The arguments of an append call do not give its file offset, so its buffer cannot be matched.
-            let read = || self.while_serving(kernel.write_source(requester::thread(), node, zeroed.clone()));
-            let source = if is_append { None } else { read().await.ok_or(Errno::IO)? };
-            if let Some(source) = source.filter(|source| source.len() == part.len()) {
-                for (byte, copied) in part.iter_mut().zip(source).filter(|(byte, copied)| **byte == 0 && *copied != 0) {
-                    *byte = copied;
-                    was_zeroed = true;
-                }
-            } else if is_truncated && is_zero(part) {
-                tracing::warn!(
-                    inode = node.0,
-                    "a truncation or a writeback may have zeroed a write; it fails with EINTR"
-                );
-                self.with_file(node, |file| file.zeroed_parts.remove(&range));
-                return Err(Errno::INTR);
-            }
-        }
-        Ok(was_zeroed)
     }
 }
 

@@ -239,6 +239,7 @@ impl<S: Service> Shared<S> {
         let late = self.late.as_ref().filter(|_| flags.from_cache).map(|late| late.begin(node, range));
         let intent = Intent {
             is_write_through: !set(write::CACHE | write::LOCKOWNER),
+            is_direct: Intent::of_open(request.flags).is_direct,
             is_data_sync: linux::is_data_sync(request.flags),
             ..Intent::default()
         };

@@ -103,6 +103,14 @@ pub enum Script {
     Rollback,
     /// An extending write keeps its data through a writeback that zeroes it early, and is sent after its return.
     SlowWriteback,
+    /// An extending write keeps its data through a writeback of a page that was read between two writers.
+    ExtensionOfInheritedPage,
+    /// A splice of zeroes succeeds after each kind of writeback of its page, and after a peer's truncation.
+    SplicedZeroes,
+    /// A splice keeps its data or fails if another thread learns of a peer's truncation.
+    SpliceBesideTruncation,
+    /// The same beside a writeback of the last page.
+    SpliceBesideWriteback,
 }
 
 impl Script {
@@ -146,6 +154,10 @@ impl Script {
         Self::RenameIdleFile,
         Self::RenameInheritedName,
         Self::SlowWriteback,
+        Self::ExtensionOfInheritedPage,
+        Self::SplicedZeroes,
+        Self::SpliceBesideTruncation,
+        Self::SpliceBesideWriteback,
     ];
 }
 
@@ -374,6 +386,57 @@ async fn play(script: Script, sim: &Arc<Simulation>, setup: &Setup) -> Result<bo
                 synced => synced?,
             }
             Ok(peer.read(&peer.open(&[b"f0"], O_RDONLY).await?, SIZE_MIN - 4..SIZE_MIN + 4).await? == b"datamore")
+        }
+        Script::ExtensionOfInheritedPage => {
+            let writer = local.delayed(0, 50 * MS);
+            writer.write(&*writer.open(&[b"f0"], O_RDWR).await?, 0, &layout::pattern(7, PAGE_BYTES)).await?;
+            sim.sleep(100 * MS).await;
+            writer.read(&writer.open(&[b"f0"], O_RDONLY).await?, SIZE_MIN - 4..SIZE_MIN).await?;
+            let open = writer.open(&[b"f0"], O_RDWR).await?;
+            writer.store(&local.map(&open).await?, SIZE_MIN - 4, b"data").await?;
+            let writeback = after(sim, 20, local.kernel.write_back_late(&file, 100 * MS));
+            tokio::join!(writer.write(&open, SIZE_MIN, b"more"), writeback).0?;
+            Ok(peer.read(&peer.open(&[b"f0"], O_RDONLY).await?, SIZE_MIN - 4..SIZE_MIN + 4).await? == b"datamore")
+        }
+        Script::SplicedZeroes => {
+            let (open, remote) = (local.open(&[b"f0"], O_RDWR).await?, peer.open(&[b"f0"], O_RDONLY).await?);
+            let mapping = local.map(&open).await?;
+            for (round, end) in (SIZE_MIN..).step_by(4).take(5).enumerate() {
+                local.store(&mapping, end - 4, b"data").await?;
+                match round {
+                    0 => local.sync(&open, true).await?,
+                    1 => local.unmap(local.map(&open).await?).await,
+                    2 => drop(peer.read(&remote, 0..4).await?),
+                    3 => {
+                        peer.change(&remote.inode, SetAttr { size_bytes: Some(end + 100), ..UNCHANGED }).await?;
+                        local.stat(&file).await?;
+                        peer.change(&remote.inode, SetAttr { size_bytes: Some(end), ..UNCHANGED }).await?;
+                        local.read(&open, end - 4..end).await?;
+                    }
+                    _ => {}
+                }
+                if local.splicing().write(&open, end, &[0; 4]).await == Err(Errno::INTR) {
+                    return Ok(false);
+                }
+            }
+            Ok(peer.read(&remote, SIZE_MIN + 12..SIZE_MIN + 20).await? == b"data\0\0\0\0")
+        }
+        Script::SpliceBesideTruncation => {
+            let (open, remote) = (local.open(&[b"f0"], O_RDWR).await?, peer.open(&[b"f0"], O_RDONLY).await?);
+            peer.change(&remote.inode, SetAttr { size_bytes: Some(100), ..UNCHANGED }).await?;
+            let (writer, data) = (local.delayed(100 * MS, 0).splicing(), layout::pattern(7, PAGE_BYTES));
+            let (written, _) = tokio::join!(writer.write(&open, 0, &data), after(sim, 20, local.stat(&file)));
+            Ok(written == Err(Errno::INTR) || peer.read(&remote, 0..PAGE_BYTES).await? == data)
+        }
+        Script::SpliceBesideWriteback => {
+            let (open, writer) = (local.open(&[b"f0"], O_RDWR).await?, local.delayed(100 * MS, 0).splicing());
+            local.store(&local.map(&open).await?, SIZE_MIN - 4, b"data").await?;
+            let writeback = after(sim, 20, local.kernel.begin_writeback(&file, 0..u64::MAX));
+            let expected: &[u8] = match tokio::join!(writer.write(&open, SIZE_MIN, b"more"), writeback).0 {
+                Err(Errno::INTR) => b"data",
+                written => written.map(|_| b"datamore")?,
+            };
+            Ok(peer.read(&peer.open(&[b"f0"], O_RDONLY).await?, SIZE_MIN - 4..SIZE_MIN + 4).await? == expected)
         }
         Script::FaultBesideResize => {
             let mapping = local.map(&local.open(&[b"f0"], O_RDWR).await?).await?;

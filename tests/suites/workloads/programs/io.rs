@@ -53,6 +53,13 @@ fn fsx_reads_what_it_wrote_through_mappings() {
 }
 
 #[test]
+fn fsx_reads_what_it_wrote_on_the_older_path() {
+    need::older_path();
+    let seeds = std::env::var("LUNFS_FSX_SEEDS").map_or(2, |count| count.parse().unwrap());
+    fsx(Mode::usual(), MAPPED, seeds);
+}
+
+#[test]
 fn fsx_reads_what_it_wrote_in_single_node_mode() {
     fsx(Mode::Single, MAPPED, need::amount(1, 20));
 }

@@ -258,7 +258,8 @@ impl Thread {
         let offset = *position;
         let (inode, mut end, mut parts) = (&file.inode, offset, Vec::new());
         let mut last_lock = None;
-        self.kernel.write_buffers.lock().insert(self.id, (offset, data.to_vec()));
+        let buffer = if self.is_splicing { Vec::new() } else { data.to_vec() };
+        self.kernel.write_buffers.lock().insert(self.id, (offset, buffer));
         while !data.is_empty() && last_lock.is_none() {
             let (page, lock) = lock_or_add(inode, end / PAGE_BYTES).await;
             let (start, folio) = (end, page.folio.clone());

@@ -13,7 +13,7 @@ mod processes;
 mod queue;
 mod wire;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
@@ -125,6 +125,8 @@ pub(super) struct Kernel {
     mapped_buffers: Mutex<BTreeMap<u32, (FuseNodeId, u64)>>,
     /// The offset and the data of the last write-through of each thread.
     write_buffers: Mutex<BTreeMap<u32, (u64, Vec<u8>)>>,
+    /// The threads of the probes that wait for an inode lock.
+    waiting_probes: Mutex<BTreeSet<u32>>,
     /// Whether the last request of each thread has come from a rename.
     renamers: Mutex<BTreeMap<u32, bool>>,
     /// See [`Thread::applying`].
@@ -162,6 +164,7 @@ impl Kernel {
             rename_lock: tokio::sync::Mutex::default(),
             mapped_buffers: Mutex::default(),
             write_buffers: Mutex::default(),
+            waiting_probes: Mutex::default(),
             renamers: Mutex::default(),
             appliers: Mutex::default(),
             last_thread: AtomicU32::new(0),
@@ -209,6 +212,7 @@ impl Kernel {
             caller,
             is_repeating: false,
             is_renaming: false,
+            is_splicing: false,
             delays: (0, 0),
         }
     }
@@ -312,6 +316,8 @@ pub(super) struct Thread {
     /// The thread repeats a call that has failed with ESTALE, and trusts no dentry.
     is_repeating: bool,
     is_renaming: bool,
+    /// Its writes have no buffer that the daemon can read, as with splice(2).
+    is_splicing: bool,
     delays: (Micros, Micros),
     /// The daemon that has executed the change of its running call, or 0.
     changed_by: Arc<AtomicU32>,
@@ -323,6 +329,11 @@ impl Thread {
     /// Another thread, which is preempted for this long before each request and after each reply.
     pub(super) fn delayed(&self, before: Micros, after: Micros) -> Self {
         Self { delays: (before, after), ..self.kernel.new_thread(self.caller) }
+    }
+
+    /// The same thread, writing with splice(2).
+    pub(super) fn splicing(&self) -> Self {
+        Self { is_splicing: true, ..self.clone() }
     }
 
     /// Until the result is dropped, the thread may hold an unapplied reply that changes dentries.

@@ -133,6 +133,10 @@ impl simulation::Kernel for Connection {
         (self.generation != Generation::Current).then(|| or_default(self.call(node, wait)))
     }
 
+    fn writes_back_copies(&self) -> bool {
+        self.kernel.upgrade().is_some_and(|kernel| !kernel.has.in_place)
+    }
+
     fn await_queued(&self, nodes: Vec<FuseNodeId>) -> KernelCall<()> {
         let known = nodes.into_iter().find(|node| self.kernel.upgrade().is_some_and(|it| it.inode(*node).is_some()));
         or_default(self.call(known.unwrap_or(FuseNodeId(0)), async |kernel, _| kernel.pass_queue().await))
@@ -168,7 +172,9 @@ impl simulation::Kernel for Connection {
                 Action::Nothing => Ok(()),
                 Action::Refresh => thread.getattr(&inode, None).await.map(drop),
                 Action::PassInodeLock => {
+                    kernel.waiting_probes.lock().insert(thread.id);
                     drop(inode.lock.write().await);
+                    kernel.waiting_probes.lock().remove(&thread.id);
                     Ok(())
                 }
             };
@@ -205,7 +211,7 @@ impl simulation::Kernel for Connection {
         or_default(self.call(FuseNodeId::ROOT, async move |kernel, _| {
             let state = |thread: u32| match kernel.appliers.lock().get(&thread).and_then(Weak::upgrade) {
                 Some(applying) => applying.state(),
-                None if thread.is_multiple_of(2) => {
+                None if thread.is_multiple_of(2) || kernel.waiting_probes.lock().contains(&thread) => {
                     ThreadState::Blocked { sleeps: u64::MAX, channel: WaitChannel::Other }
                 }
                 None => ThreadState::Idle,

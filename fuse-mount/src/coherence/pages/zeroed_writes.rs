@@ -1,0 +1,253 @@
+//! Detects write-throughs whose data the kernel has zeroed before the daemon could read it.
+//!
+//! The kernel copies a write into its page, unlocks that if it is up to date, and sends the request from the page. In
+//! between, a writeback or a thread that applies a smaller size can zero the folio beyond `i_size`. The daemon restores
+//! such zeroes from the writer's buffer. splice(2), sendfile(2), copy_file_range(2) and io_uring have no buffer that it
+//! can read, so their zeroes are genuine only if no zeroing can have followed the copy.
+//!
+//! The inode lock proves that, because a writer holds it from before its copy until the reply. Once a zeroing is over
+//! and the lock has been seen free, or held for a request that the daemon has read, that zeroing is *settled*: it
+//! precedes the copy of every later write. A write whose zeroes may come from an unsettled one fails with EINTR.
+//!
+//! The daemon learns of a writeback only from its request. It assumes that this follows the zeroing within 2 ms.
+
+use std::ops::Range;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use super::STUCK_AFTER;
+use super::ranges::pages_of;
+use super::zeroed_parts::Zeroings;
+use crate::coherence::Coherence;
+use crate::coherence::cache::{KernelCache, POLL};
+use crate::coherence::kernel::{Action, MountProbe, Shrinker, ThreadState};
+use crate::kernel::{Errno, FuseNodeId, requester};
+
+/// How long a reply waits for a probe to reach the inode lock. That takes well under a millisecond on an idle machine;
+/// this leaves room for an overloaded one.
+const SETTLE_MAX: Duration = Duration::from_millis(250);
+/// Limits the probes of one file that wait for its inode lock.
+const PROBES_MAX: usize = 4;
+
+/// A request whose thread holds the kernel's inode lock until the reply. Dropping this settles the file's zeroings.
+#[derive(Debug)]
+pub(crate) struct InodeLockHolder<'a>(&'a KernelCache, FuseNodeId);
+
+impl Drop for InodeLockHolder<'_> {
+    fn drop(&mut self) {
+        self.0.update_file(self.1, |file| {
+            file.zeroings.lock_holders -= 1;
+            if !mutant!(KeepZeroings) {
+                file.zeroings.settle(file.zeroings.version);
+            }
+        });
+    }
+}
+
+/// The bytes of `part` of the file, in the `data` of a write at `offset`.
+fn indices(offset: u64, part: &Range<u64>) -> Range<usize> {
+    let index = |at: u64| usize::try_from(at - offset).unwrap_or(usize::MAX);
+    index(part.start)..index(part.end)
+}
+
+/// Whether the kernel may have zeroed some of `part`. The daemon may have read the page in the middle of that.
+fn may_be_zeroed(offset: u64, data: &[u8], part: &Range<u64>) -> bool {
+    data.get(indices(offset, part)).is_some_and(|bytes| bytes.contains(&0))
+}
+
+impl Coherence {
+    /// Begins a request that the kernel sends with the inode lock held. Drop the result just before the reply.
+    pub(crate) fn hold_inode_lock(&self, node: FuseNodeId) -> Option<InodeLockHolder<'_>> {
+        let cache = self.shared().filter(|_| self.may_write_through())?;
+        if !cache.file_matches(node, |file| file.mappers > 0) {
+            return None;
+        }
+        cache.with_file(node, |file| file.zeroings.lock_holders += 1);
+        Some(InodeLockHolder(cache, node))
+    }
+
+    /// Await this after the attribute barrier. The requester's own reply can then no longer lower `i_size`: the kernel
+    /// holds that size, or has applied a later one and will discard the reply.
+    pub(in super::super) async fn settle_shrinking(&self, node: FuseNodeId) {
+        let Some(cache) = self.shared().filter(|_| self.may_write_through()) else { return };
+        let is_shrinking = cache.file_matches(node, |file| !file.zeroings.shrinking.is_empty());
+        // The barrier proves nothing for a probe's own request, or if probes cannot reach the mount.
+        if !is_shrinking || cache.serves_probe() || cache.has_warned_of_probes.load(Ordering::Relaxed) {
+            return;
+        }
+        cache.end_shrinker(node, Shrinker::Thread(requester::thread()));
+        cache.settle_zeroings(node).await;
+    }
+}
+
+impl KernelCache {
+    /// Records that a writeback ends at `end`. If that is `i_size`, the kernel may have zeroed the rest of that folio.
+    pub(super) fn note_zeroed_tail(&self, node: FuseNodeId, end: u64) {
+        if pages_of(&(end..end)).is_empty() {
+            return;
+        }
+        self.with_file(node, |file| {
+            if file.mappers > 0 {
+                let rest = file.rest_of_folio(end);
+                file.zeroings.written_back.insert(rest);
+                file.zeroings.version += 1;
+            }
+        });
+    }
+
+    /// Records that `shrinker` has applied its replies about `node`.
+    pub(in super::super) fn end_shrinker(&self, node: FuseNodeId, shrinker: Shrinker) {
+        if self.file_matches(node, |file| !file.zeroings.shrinking.is_empty()) {
+            self.with_file(node, |file| file.zeroings.end_shrinker(shrinker));
+        }
+    }
+
+    fn may_zero_in_writeback(&self) -> bool {
+        self.kernel().is_none_or(|kernel| !kernel.writes_back_copies())
+    }
+
+    /// Has a probe pass the inode lock, to settle the zeroings that are over. Await this before the reply that lets
+    /// their thread continue, so that its next write cannot overtake the probe.
+    ///
+    /// The lock's holder may be waiting for that reply, as fsync(2) does for a writeback. So this also returns when the
+    /// probe is blocked. The holder's own request then settles the zeroings.
+    pub(super) async fn settle_zeroings(self: &Arc<Self>, node: FuseNodeId) {
+        let includes_writeback = self.may_zero_in_writeback();
+        let needs_probe = |zeroings: &Zeroings| {
+            zeroings.lock_holders == 0
+                && (!zeroings.shrunk.is_empty() || includes_writeback && !zeroings.written_back.is_empty())
+        };
+        if !self.file_matches(node, |file| needs_probe(&file.zeroings) && file.zeroings.probes < PROBES_MAX)
+            || mutant!(KeepZeroings)
+        {
+            return;
+        }
+        let Some(probe) = self.new_probe(0, node, Action::PassInodeLock, None) else { return };
+        let version = self.with_file(node, |file| {
+            file.zeroings.probes += 1;
+            file.zeroings.version
+        });
+        let (cache, running) = (Arc::clone(self), Arc::clone(&probe));
+        self.clock.spawn(async move {
+            let has_passed = matches!(cache.run_probe(running).await, Ok(Some(_)));
+            cache.update_file(node, |file| {
+                file.zeroings.probes -= 1;
+                if has_passed {
+                    file.zeroings.settle(version);
+                }
+            });
+        });
+        let wait = async {
+            tokio::select! {
+                biased;
+                () = self.wait_while(node, |file| file.zeroings.probes > 0 && needs_probe(&file.zeroings)) => "passed",
+                () = self.until_blocked(&probe) => "the lock is held",
+            }
+        };
+        let outcome = self.clock.timeout(SETTLE_MAX, wait).await.unwrap_or("timed out");
+        tracing::debug!(inode = node.0, outcome, "reply has waited for the inode lock, after the kernel zeroed a page");
+    }
+
+    async fn until_blocked(&self, probe: &MountProbe) {
+        loop {
+            self.clock.sleep(POLL).await;
+            let thread = probe.thread.load(Ordering::SeqCst);
+            if let Some(kernel) = self.kernel().filter(|_| thread != 0)
+                && matches!(kernel.thread_states(vec![thread]).await[..], [ThreadState::Blocked { .. }])
+            {
+                return;
+            }
+        }
+    }
+
+    /// The part of a write-through that a writeback can zero: beyond `i_size`, in a folio that a mapping can dirty.
+    ///
+    /// # Errors
+    /// That of the probe.
+    pub(super) async fn cached_beyond_size(
+        &self,
+        node: FuseNodeId,
+        write: &Range<u64>,
+    ) -> Result<Option<Range<u64>>, Errno> {
+        let size = match self.with_attributes(node, |cached| (cached.size.exact(), cached.read_end())) {
+            Some((Some(size), _)) => size,
+            Some((None, read_end)) => self.probe(node, Action::Nothing).await?.map_or(read_end, |it| it.0.size),
+            None => return Ok(None),
+        };
+        Ok(self.with_file(node, |file| {
+            let rest = file.rest_of_folio(size);
+            let page = pages_of(&(size..size));
+            let part = rest.start.max(write.start)..rest.end.min(write.end);
+            if !part.is_empty() && file.reading.is_empty() && !file.has_cached(&rest) {
+                file.filled.remove(&pages_of(&rest));
+            }
+            let is_up_to_date = file.filled.overlaps(&part) || write.start <= page.start && page.end <= write.end;
+            (!part.is_empty() && is_up_to_date && !mutant!(KeepExtendedPage)).then_some(part)
+        }))
+    }
+
+    /// Rereads the zeroes of a write-through from the writer's buffer, where the kernel may have put them. Returns the
+    /// corrected data if any of them differed.
+    ///
+    /// Await this before the write invalidates pages. That causes a writeback, which is harmless because the daemon has
+    /// the data by then, but which looks like one that came too early.
+    ///
+    /// # Errors
+    /// `EINTR` if the buffer cannot be read, and an unsettled zeroing may have hit the data.
+    pub(super) async fn restore_zeroed(
+        &self,
+        node: FuseNodeId,
+        (offset, data): (u64, &[u8]),
+        beyond_size: Option<Range<u64>>,
+        is_append: bool,
+    ) -> Result<Option<Vec<u8>>, Errno> {
+        let Some(kernel) = self.kernel().filter(|_| !mutant!(TrustZeroedWrite)) else { return Ok(None) };
+        let range = offset..offset.saturating_add(data.len() as u64);
+        let mut parts = self.with_file(node, |file| file.zeroings.of_sizes(&range));
+        self.with_file(node, |file| parts.extend(file.zeroings.written_back.within(&range)));
+        parts.extend(beyond_size);
+        parts.retain(|part| may_be_zeroed(offset, data, part));
+        let mut restored = None;
+        for part in parts {
+            // The arguments of an append call do not give its file offset, so its buffer cannot be matched.
+            let read = || self.while_serving(kernel.write_source(requester::thread(), node, part.clone()));
+            let source = if is_append { None } else { read().await.ok_or(Errno::IO)? };
+            let Some(source) = source.filter(|source| source.len() as u64 == part.end - part.start) else {
+                self.refuse_unsettled(node, offset, data).await?;
+                break;
+            };
+            for (index, byte) in indices(offset, &part).zip(source).filter(|(_, byte)| *byte != 0) {
+                if data.get(index) == Some(&0)
+                    && let Some(zero) = restored.get_or_insert_with(|| data.to_vec()).get_mut(index)
+                {
+                    *zero = byte;
+                }
+            }
+        }
+        if restored.is_some() {
+            tracing::debug!(inode = node.0, offset, "the kernel has zeroed a write; restored from the writer's buffer");
+        }
+        Ok(restored)
+    }
+
+    /// Fails a write without a readable buffer if an unsettled zeroing may have hit its `data`.
+    async fn refuse_unsettled(&self, node: FuseNodeId, offset: u64, data: &[u8]) -> Result<(), Errno> {
+        let range = offset..offset.saturating_add(data.len() as u64);
+        // A smaller size that is reported during the wait comes too late to zero this data.
+        let mut parts = self.with_file(node, |file| file.zeroings.of_sizes(&range));
+        if let Some(kernel) = self.kernel().filter(|_| self.may_zero_in_writeback()) {
+            // A writeback zeroes the folio before it queues its request. No call waits for that step without starting
+            // another writeback.
+            self.clock.sleep(STUCK_AFTER).await;
+            kernel.await_queued(vec![node]).await;
+            self.with_file(node, |file| parts.extend(file.zeroings.written_back.within(&range)));
+        }
+        if !parts.iter().any(|part| may_be_zeroed(offset, data, part)) || mutant!(TrustUnsettledZeroes) {
+            return Ok(());
+        }
+        tracing::warn!(inode = node.0, "a truncation or a writeback may have zeroed a write; it fails with EINTR");
+        self.with_file(node, |file| file.zeroings.remove(&range));
+        Err(Errno::INTR)
+    }
+}
