@@ -24,9 +24,10 @@ TEXT; or one of:
   soak         all tests, or those of the other NAMEs, with fresh seeds and more cases
 
 The soak runs in slices of at most 20 minutes, and records their results in target/soak:
-  soak           the slices that have not passed yet; one that has failed or was interrupted keeps its seed
+  soak           the slices that have not passed on their present code; a failed or interrupted one keeps its seed
   soak SUBJECT   the slices of that subject, or one slice by its name, even if they have passed
-  soak --list    the state of each slice; the first word of its name is its subject
+  soak older     the same for the slices that take the I/O path of older kernels
+  soak --list    the state of each slice, and what has changed since its pass; the first word of its name is its subject
   soak --reset   deletes the records, so that the next run starts afresh
 """
 
@@ -48,6 +49,7 @@ import api
 import guest
 import lint
 import tools
+from coverage import Coverage
 from groups import CI, COUNTS, GROUPS, TESTS, batches
 from programs import Batch, Programs, build
 from results import FAILED, SKIPPED, print_summary
@@ -62,7 +64,7 @@ def can_mount() -> bool:
 
 
 def open_soak(metadata: Metadata) -> Soak:
-    return Soak(Path(metadata["target_directory"], "soak"), list(all_slices(metadata)))
+    return Soak(Path(metadata["target_directory"], "soak"), list(all_slices(metadata)), Coverage(metadata).digests)
 
 
 class Run:

@@ -20,11 +20,11 @@ TESTS = {
     "journal-recovery": """device_errors device_faults durable_sync endings journal_fixtures kernel_volumes kill
         shared_load""",
     "locks-protocol": "late_answers lock_fuzz lock_mutants lock_simulation lock_wire range_locks simulation",
-    "locks-mounts": "busy_peer contention file_locks shared_programs shared_spool shipping",
+    "locks-mounts": "busy_peer contention decision_log file_locks shared_programs shared_spool shipping",
     "coherence-seeds": "fuse_simulation",
     "coherence-mutants": "mount_mutants",
     "coherence-caches": """async_io cache_coherence cache_protocol end_of_file kernel_cache kernel_traces notifications
-        open_files""",
+        open_files write_through""",
     "coherence-nodes": "coherence removed_elsewhere semantics several_nodes",
     "coherence-oracle": "mixed_oracle",
     "losses-seeds": "src::takeover::tracker::refusal_test",
@@ -52,11 +52,16 @@ TESTS = {
     "corruption-repair": "format_golden fsck_command metadata_images repair scrub",
     "releases": "compatibility install packages service_upgrade",
 }
-# A long search runs as several slices: the variable that it divides, and their number.
+# The suites on mounts of these slices run a second time, on the I/O path of older kernels.
+BOTH_PATHS = """journal-recovery locks-mounts coherence-caches coherence-nodes losses-takeover losses-programs
+    membership-mounts service-recipes service-mounts files-calls files-programs other""".split()
+OLDER = "older"
+# A long search runs as several slices: the variable that it divides, and their number. On mounts, every second one
+# takes the older path.
 DIVIDED = {
-    "coherence-oracle": ("LUNFS_MIXED_SEEDS", 3),
+    "coherence-oracle": ("LUNFS_MIXED_SEEDS", 4),
     "losses-seeds": ("LUNFS_LOSS_SEEDS", 2),
-    "losses-peers": ("LUNFS_PEER_FAILURES", 3),
+    "losses-peers": ("LUNFS_PEER_FAILURES", 4),
     "membership-seeds": ("LUNFS_CLUSTER_SEEDS", 2),
     "service-incidents": ("LUNFS_INCIDENT_SEEDS", 10),
 }
@@ -76,13 +81,18 @@ class Slice:
         return self.batch.name
 
     def is_called(self, name: str) -> bool:
-        """Whether `name` is its own, that of its subject, or that of its divided search."""
-        return f"{self.name}-".startswith(f"{name}-")
+        """Whether `name` is its own, or that of its subject, its divided search or its I/O path."""
+        return f"{self.name}-".startswith(f"{name}-") or name == OLDER and self.is_older
+
+    @property
+    def is_older(self) -> bool:
+        return self.name.endswith(f"-{OLDER}")
 
     def seeded(self, seed: int) -> Batch:
         first = seed + self.seed_offset
         values = self.counts | {"LUNFS_FIRST_SEED": first, "PROPTEST_RNG_SEED": first}
-        return replace(self.batch, env={name: str(value) for name, value in values.items()})
+        path = {"LUNFS_FUSE_MINOR": "38" if self.is_older else ""}
+        return replace(self.batch, env={name: str(value) for name, value in values.items()} | path)
 
 
 def on_host(metadata: Metadata) -> Iterator[Batch]:
@@ -113,8 +123,13 @@ def all_slices(metadata: Metadata) -> Iterator[Slice]:
     for batch in [*on_host(metadata), *in_guest(metadata)]:
         if batch.name not in DIVIDED:
             yield Slice(batch, counts)
+            if batch.name in BOTH_PATHS:
+                on_mounts = [suite for suite in batch.suites if suite.folder]
+                yield Slice(replace(batch, name=f"{batch.name}-{OLDER}", suites=on_mounts), counts)
             continue
         variable, parts = DIVIDED[batch.name]
         for index in range(parts):
             start, end = (counts[variable] * it // parts for it in (index, index + 1))
-            yield Slice(replace(batch, name=f"{batch.name}-{index + 1}"), counts | {variable: end - start}, start)
+            is_older = index % 2 == 1 and any(suite.folder for suite in batch.suites)
+            name = f"{batch.name}-{index + 1}" + f"-{OLDER}" * is_older
+            yield Slice(replace(batch, name=name), counts | {variable: end - start}, start)

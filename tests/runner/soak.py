@@ -1,4 +1,4 @@
-"""Records the result of each slice of the soak, so that a later run continues with the others."""
+"""Records the result of each slice of the soak and the code that it has covered, so that a later run skips it."""
 
 from __future__ import annotations
 
@@ -18,6 +18,9 @@ from slices import LIMIT_SECONDS, Slice
 from stages import Stage, clock
 
 UNFINISHED = "unfinished"
+OUTDATED = "outdated"
+# How many changed paths a row names.
+CHANGES_SHOWN = 3
 
 
 @dataclass
@@ -26,14 +29,17 @@ class Record:
     seed: int
     started: str
     counts: dict[str, int]
+    # The digest of each file or folder that the slice depends on.
+    code: dict[str, str]
     state: str = UNFINISHED
     seconds: float = 0.0
     tests: str = ""
 
 
 class Soak:
-    def __init__(self, folder: Path, slices: list[Slice]) -> None:
+    def __init__(self, folder: Path, slices: list[Slice], digests: Callable[[Batch], dict[str, str]]) -> None:
         self.folder, self.slices = folder, slices
+        self.code = {part.name: digests(part.batch) for part in slices}
         self.given_seed = os.environ.get("LUNFS_FIRST_SEED")
         describe = ["git", "describe", "--always", "--dirty", "--exclude=*"]
         self.commit = subprocess.run(describe, capture_output=True, text=True, check=False).stdout.strip()
@@ -51,9 +57,14 @@ class Soak:
         self.folder.mkdir(parents=True, exist_ok=True)
         self.path(part).write_text(json.dumps(asdict(record), indent=2) + "\n")
 
+    def changes(self, part: Slice, record: Record) -> list[str]:
+        """The paths of the slice that differ from those of its recorded run."""
+        code = self.code[part.name]
+        return sorted(path for path in code.keys() | record.code.keys() if code.get(path) != record.code.get(path))
+
     def has_passed(self, part: Slice) -> bool:
         record = self.read(part)
-        return record is not None and record.state == PASSED
+        return record is not None and record.state == PASSED and not self.changes(part, record)
 
     def pending(self) -> list[Slice]:
         return [part for part in self.slices if not self.has_passed(part)]
@@ -75,8 +86,8 @@ class Soak:
         for part in parts:
             # A fresh seed would hide the failure or hang of the last attempt.
             last = self.read(part)
-            seed = int(self.given_seed or (last.seed if last else random.randrange(1 << 32)))
-            record = Record(self.commit, seed, time.strftime("%Y-%m-%d %H:%M"), part.counts)
+            seed = int(self.given_seed or (last.seed if last and last.state != PASSED else random.randrange(1 << 32)))
+            record = Record(self.commit, seed, time.strftime("%Y-%m-%d %H:%M"), part.counts, self.code[part.name])
             self.write(part, record)
             stage = test(part.seeded(seed))
             outcomes = {result.outcome for result in stage.results}
@@ -88,12 +99,16 @@ class Soak:
     def row(self, part: Slice) -> str:
         record = self.read(part)
         if not record:
-            return f"{part.name:21}pending"
+            return f"{part.name:28}pending"
+        state, notes = record.state, record.tests
+        if record.state == PASSED and (changes := self.changes(part, record)):
+            more = ["..."] * (len(changes) > CHANGES_SHOWN)
+            state, notes = OUTDATED, " ".join(["changed:", *changes[:CHANGES_SHOWN], *more])
         overrun = f"; over the limit of {clock(LIMIT_SECONDS)}, divide it" * (record.seconds > LIMIT_SECONDS)
         run = f"{record.commit:15}{record.started:17}{record.seed:>10}{clock(record.seconds):>7}"
-        return f"{part.name:21}{record.state:11}{run}  {record.tests}{overrun}".rstrip()
+        return f"{part.name:28}{state:11}{run}  {notes}{overrun}".rstrip()
 
     def table(self) -> str:
-        heading = f"{'slice':21}{'state':11}{'commit':15}{'started':17}{'seed':>10}{'wall':>7}"
+        heading = f"{'slice':28}{'state':11}{'commit':15}{'started':17}{'seed':>10}{'wall':>7}"
         total = f"{len(self.slices) - len(self.pending())} of {len(self.slices)} slices have passed"
         return "\n".join([heading, *map(self.row, self.slices), total])

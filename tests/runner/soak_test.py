@@ -10,6 +10,7 @@ from pathlib import Path
 from unittest import mock
 
 import slices
+from coverage import INPUTS, SEPARATE, Coverage
 from groups import COUNTS, TESTS, batches
 from results import FAILED, PASSED, SKIPPED, Result
 from soak import Soak
@@ -40,7 +41,7 @@ def selects(batch, suite, test):
 class Slices(unittest.TestCase):
     def test_each_test_of_the_soak_is_in_one_slice_for_each_of_its_kernels(self) -> None:
         whole, tests = list(batches(["soak", *TESTS], None, METADATA)), list(tests_in_the_source())
-        undivided = [part.batch for part in SLICES if part.seed_offset == 0]
+        undivided = [part.batch for part in SLICES if part.seed_offset == 0 and not part.is_older]
         self.assertGreater(len(tests), 1000)
         for suite, test in tests:
             expected = [batch.kernel for batch in whole if selects(batch, suite, test)]
@@ -59,15 +60,48 @@ class Slices(unittest.TestCase):
                 seeds += range(int(env["LUNFS_FIRST_SEED"]), int(env["LUNFS_FIRST_SEED"]) + int(env[variable]))
             self.assertTrue(seeds == list(range(7, 7 + COUNTS[variable][0])), name)
 
+    def test_the_suites_of_coherence_and_failures_run_on_both_paths(self) -> None:
+        for suite, test in tests_in_the_source():
+            if suite.folder in ("caching", "failures") or suite.name == "mixed_oracle":
+                batches = [part.seeded(1) for part in SLICES if selects(part.batch, suite, test)]
+                self.assertEqual({batch.env["LUNFS_FUSE_MINOR"] for batch in batches}, {"", "38"}, test)
+
+
+class Outdated(unittest.TestCase):
+    def after_a_change_of(self, file):
+        """The slices whose digests change."""
+        coverage = Coverage(METADATA)
+        before = [coverage.digests(part.batch) for part in SLICES]
+        self.assertIn(file, coverage.files)
+        coverage.files[file], coverage.known = "other", {}
+        return {part.name for part, old in zip(SLICES, before, strict=True) if coverage.digests(part.batch) != old}
+
+    def test_a_crate_outdates_the_slices_that_run_it(self) -> None:
+        outdated = self.after_a_change_of("fuse-mount/src/lib.rs")
+        self.assertLessEqual({"coherence-seeds", "coherence-caches-older", "journal-recovery", "guest-1"}, outdated)
+        self.assertFalse(outdated & {"journal-power-cuts", "membership-seeds-1", "files-model"})
+        self.assertNotIn("coherence-caches", self.after_a_change_of("csi/src/lib.rs"))
+        self.assertEqual(len(self.after_a_change_of("Cargo.lock")), len(SLICES))
+
+    def test_a_suite_outdates_its_own_slices_and_the_changelog_none(self) -> None:
+        outdated = self.after_a_change_of("tests/suites/caching/removed_elsewhere.rs")
+        self.assertEqual(outdated, {"coherence-nodes", "coherence-nodes-older"})
+        self.assertEqual(self.after_a_change_of("CHANGELOG.md"), set())
+
+    def test_the_tables_name_existing_suites(self) -> None:
+        named = " ".join([*INPUTS.values(), *SEPARATE.values()]).split()
+        self.assertLessEqual(set(named), {suite.name for suite in find_suites(METADATA)})
+
 
 class Resumption(unittest.TestCase):
     def setUp(self) -> None:
+        self.code = {}
         folder = tempfile.TemporaryDirectory()
         self.addCleanup(folder.cleanup)
         self.folder = Path(folder.name, "soak")
 
     def soak(self, given_seed=None):
-        soak = Soak(self.folder, SLICES[:4])
+        soak = Soak(self.folder, SLICES[:4], lambda batch: self.code.get(batch.name, {}))
         soak.given_seed = given_seed
         return soak
 
@@ -100,7 +134,16 @@ class Resumption(unittest.TestCase):
     def test_named_slices_run_again_and_stay_pending_after_an_interruption(self) -> None:
         self.play([PASSED] * 4)
         self.play([], self.soak().named(["journal"]))
-        self.assertEqual([part.name for part in self.soak().pending()], ["journal-power-cuts", "journal-recovery"])
+        self.assertEqual(self.soak().pending(), SLICES[:3])
+
+    def test_a_pass_on_other_code_runs_again_with_a_fresh_seed(self) -> None:
+        first, name = self.play([PASSED] * 4), SLICES[1].name
+        self.code[name] = {"fs-core/src": "other"}
+        self.assertRegex(self.soak().row(SLICES[1]), " outdated .* changed: fs-core/src$")
+        second = self.play([PASSED])
+        self.assertEqual(list(second), [name])
+        self.assertNotEqual(second[name], first[name])
+        self.assertEqual(self.soak().pending(), [])
 
     def test_other_names_select_no_slice(self) -> None:
         for names in ([], ["crash"], ["journal", "crash"], ["jour"], [""]):
