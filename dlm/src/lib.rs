@@ -1,10 +1,11 @@
 #![doc = include_str!("../README.md")]
 
-#[macro_use(mutant)]
+#[macro_use(invariant, mutant)]
 extern crate mutant;
 
 mod compat;
 pub mod flock;
+mod invariant;
 pub mod lockspace;
 mod mode;
 #[doc(hidden)]

@@ -3,9 +3,13 @@
 //! One structure serves master and requester. A resource that this node masters lists the locks of all nodes; any other
 //! resource lists only this node's locks. Resources and locks are stored in arenas and refer to each other by index.
 //! The hash tables hold only indexes, and are never iterated.
+//!
+//! A vacant index is a broken invariant, which the accessors report. The `_if_present` accessors are for a scan of the
+//! arena, and for an index that was kept across a step that can free its entry.
 
 use hashbrown::HashTable;
 
+use crate::invariant::required;
 use crate::mode::Mode;
 use crate::name::{LockId, ResourceName};
 use crate::placement::{hash_of, mix};
@@ -99,7 +103,7 @@ impl<T> Default for Arena<T> {
 impl<T> Arena<T> {
     fn insert(&mut self, item: T) -> Option<ArenaIndex> {
         if let Some(index) = self.free.pop() {
-            *self.entries.get_mut(index as usize)? = Some(item);
+            *required(self.entries.get_mut(index as usize), "a free entry")? = Some(item);
             return Some(index);
         }
         let index = ArenaIndex::try_from(self.entries.len()).ok().filter(|index| *index != NONE)?;
@@ -183,17 +187,27 @@ impl ResourceTable {
         Some(index)
     }
 
+    #[track_caller]
     pub(crate) fn resource(&self, index: ArenaIndex) -> Option<&Resource> {
+        required(self.resources.get(index), "a resource")
+    }
+
+    #[track_caller]
+    pub(crate) fn resource_mut(&mut self, index: ArenaIndex) -> Option<&mut Resource> {
+        required(self.resources.get_mut(index), "a resource")
+    }
+
+    pub(crate) fn resource_if_present(&self, index: ArenaIndex) -> Option<&Resource> {
         self.resources.get(index)
     }
 
-    pub(crate) fn resource_mut(&mut self, index: ArenaIndex) -> Option<&mut Resource> {
+    pub(crate) fn resource_mut_if_present(&mut self, index: ArenaIndex) -> Option<&mut Resource> {
         self.resources.get_mut(index)
     }
 
-    /// Removes a resource that has no locks. Returns `None` if it has some.
+    /// Removes a resource that has no locks. Returns `None` if it has some, or has been removed before.
     pub(crate) fn remove_if_unused(&mut self, index: ArenaIndex) -> Option<Resource> {
-        if self.resource(index)?.first != NONE {
+        if self.resource_if_present(index)?.first != NONE {
             return None;
         }
         let resource = self.resources.remove(index)?;
@@ -213,15 +227,26 @@ impl ResourceTable {
         self.by_id.find(hash_of_lock(owner, id), is_match).copied()
     }
 
+    #[track_caller]
     pub(crate) fn lock(&self, index: ArenaIndex) -> Option<&Lock> {
+        required(self.locks.get(index), "a lock")
+    }
+
+    #[track_caller]
+    pub(crate) fn lock_mut(&mut self, index: ArenaIndex) -> Option<&mut Lock> {
+        required(self.locks.get_mut(index), "a lock")
+    }
+
+    pub(crate) fn lock_if_present(&self, index: ArenaIndex) -> Option<&Lock> {
         self.locks.get(index)
     }
 
-    pub(crate) fn lock_mut(&mut self, index: ArenaIndex) -> Option<&mut Lock> {
+    pub(crate) fn lock_mut_if_present(&mut self, index: ArenaIndex) -> Option<&mut Lock> {
         self.locks.get_mut(index)
     }
 
     /// Appends a lock to the resource's list, with no held or requested mode yet.
+    #[track_caller]
     pub(crate) fn add_lock(&mut self, resource: ArenaIndex, owner: u16, id: LockId) -> Option<ArenaIndex> {
         self.resource(resource)?;
         let index = self.locks.insert(Lock {
@@ -247,6 +272,7 @@ impl ResourceTable {
     }
 
     /// Removes a lock from its resource and from the table.
+    #[track_caller]
     pub(crate) fn remove_lock(&mut self, index: ArenaIndex) -> Option<Lock> {
         self.unlink(index)?;
         let lock = self.locks.remove(index)?;
@@ -257,18 +283,18 @@ impl ResourceTable {
     }
 
     /// Moves a lock to the end of its resource's list. Waiting locks are served in list order.
+    #[track_caller]
     pub(crate) fn move_last(&mut self, index: ArenaIndex) {
         if self.unlink(index).is_some() {
             self.link_last(index);
         }
     }
 
-    /// The locks of a resource. The waiting ones are in order of arrival.
+    /// The locks of a resource. The waiting ones are in order of arrival. A freed resource has none.
     pub(crate) fn locks_of(&self, resource: ArenaIndex) -> impl Iterator<Item = (ArenaIndex, &Lock)> {
-        let first = self.resource(resource).map_or(NONE, |resource| resource.first);
-        std::iter::successors(self.lock(first).map(|lock| (first, lock)), |(_, lock)| {
-            self.lock(lock.next).map(|next| (lock.next, next))
-        })
+        let first = self.resource_if_present(resource).map_or(NONE, |resource| resource.first);
+        let entry = |index| if index == NONE { None } else { Some((index, self.lock(index)?)) };
+        std::iter::successors(entry(first), move |(_, lock)| entry(lock.next))
     }
 
     fn link_last(&mut self, index: ArenaIndex) {
@@ -290,6 +316,7 @@ impl ResourceTable {
         }
     }
 
+    #[track_caller]
     fn unlink(&mut self, index: ArenaIndex) -> Option<()> {
         let (resource, next) = self.lock(index).map(|lock| (lock.resource, lock.next))?;
         let before = self.locks_of(resource).find(|(_, lock)| lock.next == index).map(|(before, _)| before);

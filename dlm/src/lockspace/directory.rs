@@ -15,6 +15,7 @@ use std::collections::BTreeSet;
 use hashbrown::HashTable;
 
 use super::{Fault, Lockspace};
+use crate::invariant::required;
 use crate::name::{LockId, NodeId, ResourceName};
 use crate::placement::{BUCKETS, Bucket, bucket_of, directory_node_of, hash_of};
 use crate::table::{ArenaIndex, Master};
@@ -56,6 +57,12 @@ impl ResourceDirectory {
     /// The directory node of a bucket.
     pub(super) fn node_of(&self, bucket: Bucket) -> Option<NodeId> {
         self.directory_nodes.get(usize::from(bucket.0)).copied()
+    }
+
+    /// The directory node of a name, for a node that has entered an epoch and is not suspended.
+    #[track_caller]
+    pub(super) fn assigned_node(&self, name: ResourceName) -> Option<NodeId> {
+        required(self.node_of(bucket_of(name)), "a directory node")
     }
 
     fn record(&mut self, name: ResourceName) -> Option<&mut MasterRecord> {

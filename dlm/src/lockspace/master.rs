@@ -4,6 +4,7 @@
 
 use super::queue::{self, LockEntry};
 use super::{Fault, Lockspace, Output};
+use crate::invariant::required;
 use crate::mode::Mode;
 use crate::name::{LockId, NodeId, ResourceName};
 use crate::placement::bucket_of;
@@ -12,9 +13,9 @@ use crate::value::LockValueBlock;
 use crate::wire::{LockRequest, Message, Refusal};
 
 impl Lockspace {
-    /// Whether this node is the master of the resource.
+    /// Whether this node is the master of the resource, which may have been freed.
     pub(super) fn masters(&self, resource: ArenaIndex) -> bool {
-        self.table.resource(resource).is_some_and(|resource| resource.master == Master::Here)
+        self.table.resource_if_present(resource).is_some_and(|resource| resource.master == Master::Here)
     }
 
     /// Handles a request that comes directly from its requester, which expects this node to be the master or the
@@ -25,7 +26,7 @@ impl Lockspace {
         {
             return self.master_request(requester, resource, &request);
         }
-        match self.directory.node_of(bucket_of(name)) {
+        match self.directory.assigned_node(name) {
             Some(directory_node) if directory_node == self.me => self.directory_request(requester, name, request),
             Some(directory_node) => {
                 self.send(directory_node, &Message::Bounce { asker: requester, term: u32::MAX, name, wish: request })
@@ -124,6 +125,7 @@ impl Lockspace {
         let resource = lock.resource;
         let converts = lock.held.is_some();
         let try_only = lock.try_only;
+        // The processing of an earlier request may have granted this one too.
         let Some(wanted) = lock.wanted else { return };
         // The owner relies on the held mode until the reply arrives, so an alternate mode must cover it.
         let alternate = lock.alternate.filter(|mode| lock.held.is_none_or(|held| mode.covers(held)));
@@ -221,7 +223,7 @@ impl Lockspace {
         let op = lock.op;
         let owner = lock.owner;
         let resource = lock.resource;
-        let Some(mode) = lock.held else { return };
+        let Some(mode) = required(lock.held, "the mode of a granted lock") else { return };
         let value = self.table.resource(resource).and_then(|resource| resource.value.as_deref().cloned());
         if owner == self.me.slot {
             self.receive_payload(resource, id);

@@ -28,7 +28,7 @@ impl Lockspace {
     /// Counts a grant to a peer, and offers it the resource if it has been the sole user for long enough. Only a
     /// granted request counts, because the offer must follow a grant, which carries the LVB.
     pub(super) fn count_use(&mut self, user: NodeId, index: ArenaIndex, lock: ArenaIndex, wanted: Mode) {
-        if self.table.lock(lock).is_none_or(|lock| lock.held != Some(wanted)) {
+        if self.table.lock_if_present(lock).is_none_or(|lock| lock.held != Some(wanted)) {
             return;
         }
         let is_sole_user = self.table.locks_of(index).all(|(_, lock)| lock.owner == user.slot);
@@ -98,7 +98,7 @@ impl Lockspace {
         resource.master = Master::Unknown;
         resource.value = None;
         self.drop_backup(name);
-        match self.directory.node_of(bucket_of(name)) {
+        match self.directory.assigned_node(name) {
             Some(directory_node) if directory_node == self.me => self.on_moved(self.me, name, from),
             Some(directory_node) if directory_node != from && !mutant!(MoveNotReported) => {
                 self.send(directory_node, &Message::Moved { name, new: from })
@@ -126,7 +126,7 @@ impl Lockspace {
     }
 
     fn bounce_request(&mut self, requester: NodeId, name: ResourceName, request: LockRequest) {
-        match self.directory.node_of(bucket_of(name)) {
+        match self.directory.assigned_node(name) {
             Some(directory_node) if directory_node == self.me => self.directory_request(requester, name, request),
             Some(directory_node) => {
                 self.send(directory_node, &Message::Bounce { asker: requester, term: u32::MAX, name, wish: request })
@@ -166,7 +166,7 @@ impl Lockspace {
     /// Blocks the resources that were offered to a lost node, which may have accepted and then held any mode.
     pub(super) fn block_resources_offered_to(&mut self, lost: &[NodeId]) {
         for index in self.table.resource_indexes() {
-            let Some(resource) = self.table.resource_mut(index) else { continue };
+            let Some(resource) = self.table.resource_mut_if_present(index) else { continue };
             let Some(user) = lost.iter().find(|node| resource.offered == Some(node.slot)) else { continue };
             resource.has_retained_locks |=
                 self.has_extensions && self.victims.retain_lock(index, *user, Mode::Exclusive);
@@ -183,6 +183,6 @@ impl Lockspace {
     /// Withdraws an offer that is still open when the epoch is flushed, and so was not accepted. Returns whether there
     /// was one.
     pub(super) fn withdraw_offer(&mut self, index: ArenaIndex) -> bool {
-        self.table.resource_mut(index).is_some_and(|resource| resource.offered.take().is_some())
+        self.table.resource_mut_if_present(index).is_some_and(|resource| resource.offered.take().is_some())
     }
 }

@@ -109,7 +109,7 @@ pub struct Lockspace {
     values: lvb::values::LvbReports,
     glimpses: lvb::glimpse::Glimpses,
     ranges: ranges::requester::RangeLockState,
-    /// The resources whose `rebuilding` flag is set.
+    /// The resources whose `rebuilding` flag is set. Entries of this list and the next may have been freed since.
     rebuilding: Vec<ArenaIndex>,
     /// The resources for which this node has reported its locks to a new master that has not committed them yet.
     tentative: Vec<ArenaIndex>,
@@ -167,8 +167,8 @@ impl Lockspace {
         self
     }
 
-    /// Handles an input. Never blocks and never panics. Drain [`Self::poll_output`] after one or more calls; their
-    /// messages to one peer then share a frame.
+    /// Handles an input. Never blocks, and no input causes a panic. Drain [`Self::poll_output`] after one or more
+    /// calls; their messages to one peer then share a frame.
     ///
     /// # Errors
     /// [`Misuse`]: the caller has broken a rule that [`Input`] states, and nothing has changed. A frame never causes an
@@ -270,9 +270,10 @@ impl Lockspace {
         lock.held.map(|held| lock.wanted.map_or(held, |wanted| held.meet(wanted)))
     }
 
-    /// The pending request of a lock in its wire form, with the name of its resource.
+    /// The pending request of a lock in its wire form, with the name of its resource. `None` if an earlier step has
+    /// granted or refused it.
     fn request_of(&self, lock: ArenaIndex) -> Option<(ResourceName, LockRequest)> {
-        let lock = self.table.lock(lock)?;
+        let lock = self.table.lock_if_present(lock)?;
         let name = self.table.resource(lock.resource)?.name;
         let mode = lock.wanted?;
         let alternate = lock.alternate;

@@ -11,6 +11,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use super::lvb::payload::PAYLOADS;
 use super::recovery::footprint::{CALLS, EXTENSIONS};
 use super::{EpochRecord, Fault, GlimpseQuery, Lockspace, Output, Phase};
+use crate::invariant::required;
 use crate::name::{Epoch, NodeId, ResourceName};
 use crate::placement::bucket_of;
 use crate::ranges::RangeLockRequest;
@@ -81,6 +82,12 @@ impl PeerStreamSet {
 
     pub(super) fn get_mut(&mut self, id: NodeId) -> Option<&mut PeerStream> {
         self.by_slot.get_mut(&id.slot).filter(|peer| peer.id == id)
+    }
+
+    /// The stream whose message is being handled. Only a new epoch removes a stream, and no message begins one.
+    #[track_caller]
+    pub(super) fn sender(&mut self, id: NodeId) -> Option<&mut PeerStream> {
+        required(self.get_mut(id), "the sender of a message")
     }
 
     pub(super) fn in_slot(&self, slot: u16) -> Option<NodeId> {
@@ -212,7 +219,7 @@ impl Lockspace {
                 && !mutant!(EarlyMessagesHandled)
             {
                 messages.push_front(message);
-                if let Some(peer) = self.peers.get_mut(from) {
+                if let Some(peer) = self.peers.sender(from) {
                     peer.early = messages;
                     peer.early_bytes = bytes.len();
                 }
@@ -256,7 +263,7 @@ impl Lockspace {
     }
 
     fn extension(&mut self, from: NodeId, message: Extension) {
-        let Some(peer) = self.peers.get(from) else { return };
+        let Some(peer) = self.peers.sender(from) else { return };
         match message {
             // The sender repeats its backup records in this epoch.
             Extension::Backup { .. }
@@ -276,7 +283,7 @@ impl Lockspace {
     }
 
     pub(super) fn base_message(&mut self, from: NodeId, message: Message) {
-        let Some(peer) = self.peers.get(from) else { return };
+        let Some(peer) = self.peers.sender(from) else { return };
         let late = peer.epoch != self.epoch;
         // Until the peer has reported for this epoch, it may rely on earlier reports that this node has discarded.
         let may_be_stale = peer.reported != self.epoch;
@@ -382,13 +389,13 @@ impl Lockspace {
     }
 
     pub(super) fn with_peer(&mut self, id: NodeId, change: impl FnOnce(&mut PeerStream)) {
-        if let Some(peer) = self.peers.get_mut(id) {
+        if let Some(peer) = self.peers.sender(id) {
             change(peer);
         }
     }
 
     fn on_marker(&mut self, from: NodeId, epoch: Epoch) {
-        let Some(peer) = self.peers.get_mut(from) else { return };
+        let Some(peer) = self.peers.sender(from) else { return };
         if epoch <= peer.epoch {
             return self.fault(from, Fault::Order("a marker"));
         }
@@ -400,7 +407,7 @@ impl Lockspace {
 
     fn on_reported(&mut self, from: NodeId) {
         let epoch = self.epoch;
-        if let Some(peer) = self.peers.get_mut(from) {
+        if let Some(peer) = self.peers.sender(from) {
             peer.reported = epoch;
         }
         self.advance_phase();

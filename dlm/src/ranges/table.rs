@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::granted::GrantedRanges;
 use super::intervals::Intervals;
 use super::{ByteRange, RANGES_MAX, RangeAnswer, RangeFlags, RangeLock, RangeLockRequest, RangeOwner};
+use crate::invariant::required;
 use crate::name::{NodeId, RangeId};
 use crate::wire::Refusal;
 
@@ -74,12 +75,12 @@ impl RangeTable {
     }
 
     pub(crate) fn get(&self, node: NodeId, id: RangeId) -> Option<&RangeLockRequest> {
-        self.requests.get(self.by_id.get(&(node, id))?)
+        required(self.requests.get(self.by_id.get(&(node, id))?), "a range request")
     }
 
     /// Returns a request for modification. The caller must not change its ID or its lock.
     pub(crate) fn request_mut(&mut self, node: NodeId, id: RangeId) -> Option<&mut RangeLockRequest> {
-        self.requests.get_mut(self.by_id.get(&(node, id))?)
+        required(self.requests.get_mut(self.by_id.get(&(node, id))?), "a range request")
     }
 
     pub(crate) fn push_request(&mut self, request: RangeLockRequest) {
@@ -97,7 +98,7 @@ impl RangeTable {
 
     pub(crate) fn take_request(&mut self, node: NodeId, id: RangeId) -> Option<RangeLockRequest> {
         let at = self.by_id.remove(&(node, id))?;
-        let request = self.requests.remove(&at)?;
+        let request = required(self.requests.remove(&at), "a range request")?;
         self.by_owner.remove(&(request.lock.owner, at));
         self.queues[usize::from(request.lock.exclusive)].remove(request.lock.range, &at);
         self.due.remove(&at);
@@ -121,7 +122,7 @@ impl RangeTable {
     }
 
     pub(crate) fn next_unprobed(&mut self) -> Option<&mut RangeLockRequest> {
-        self.requests.get_mut(&self.unprobed.pop_first()?)
+        required(self.requests.get_mut(&self.unprobed.pop_first()?), "a range request")
     }
 
     fn wake(&mut self, exclusive: bool, range: ByteRange) {
@@ -165,7 +166,7 @@ impl RangeTable {
 
     /// Decides a due request and removes it. Returns `None` if it has to wait.
     fn examine(&mut self, at: Arrival) -> Option<(RangeLockRequest, RangeAnswer)> {
-        let &RangeLockRequest { id, lock, flags, .. } = self.requests.get(&at)?;
+        let &RangeLockRequest { id, lock, flags, .. } = required(self.requests.get(&at), "a range request")?;
         let blocker = self.held.blockers(lock).filter_map(|mut sorted| sorted.next()).min().copied();
         let answer = match (flags, blocker) {
             (RangeFlags::Test, Some(blocker)) => RangeAnswer::InTheWay(blocker),
@@ -182,7 +183,7 @@ impl RangeTable {
             }
             (RangeFlags::Wait, None) => RangeAnswer::Granted,
         };
-        Some((self.take_request(lock.owner.node, id)?, answer))
+        Some((required(self.take_request(lock.owner.node, id), "a range request")?, answer))
     }
 
     /// The next request that the master can answer now. An owner on another node than `me` keeps its exclusive ranges,

@@ -130,7 +130,7 @@ impl Lockspace {
     pub(crate) fn report_values(&mut self) {
         let mut messages = Vec::new();
         for (name, saved) in &mut self.values.saved {
-            let Some(directory_node) = self.directory.node_of(bucket_of(*name)) else { continue };
+            let Some(directory_node) = self.directory.assigned_node(*name) else { continue };
             saved.reported_to = Some(directory_node.slot);
             messages.push((directory_node, *name, saved.value.clone()));
         }

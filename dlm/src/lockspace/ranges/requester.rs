@@ -20,6 +20,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use crate::invariant::required;
 use crate::lockspace::{Fault, Lockspace, Misuse, Output};
 use crate::name::{NodeId, RangeId, ResourceName};
 use crate::ranges::{
@@ -259,7 +260,8 @@ impl Lockspace {
     pub(crate) fn on_range_answered(&mut self, from: NodeId, id: RangeId, answer: RangeAnswer, round: u64) {
         // If the request is not pending, this node has unlocked the resource meanwhile.
         let Some(index) = self.ranges.pending.get(id) else { return };
-        let Some(resource) = self.table.resource(index) else { return };
+        // A cancelled request can outlast a resource that this node has unlocked during its rebuild.
+        let Some(resource) = self.table.resource_if_present(index) else { return };
         // A leaving master may have sent the reply before it entered the epoch that replaces it.
         let is_master = match resource.master {
             Master::Member(slot) => slot == from.slot,
@@ -327,7 +329,9 @@ impl Lockspace {
             self.send_remaining_ranges(index, lock);
         }
         for (id, _) in pending {
-            let Some(request) = self.ranges.table(index).request_mut(me, id) else { continue };
+            let Some(request) = required(self.ranges.table(index).request_mut(me, id), "a range request") else {
+                continue;
+            };
             request.round = request.round.saturating_add(1);
             request.sent_round = request.round;
             let request = request.clone();
@@ -340,7 +344,7 @@ impl Lockspace {
         let Some(index) = self.ranges.pending.get(id) else { return };
         let me = self.me;
         let is_master = self.masters(index);
-        let Some(resource) = self.table.resource(index) else { return };
+        let Some(resource) = self.table.resource_if_present(index) else { return };
         let name = resource.name;
         let is_sent = matches!(resource.master, Master::Member(_));
         let table = self.ranges.table(index);

@@ -55,7 +55,7 @@ impl Lockspace {
             return;
         }
         for index in self.table.resource_indexes() {
-            if let Some(name) = self.table.resource(index).map(|resource| resource.name)
+            if let Some(name) = self.table.resource_if_present(index).map(|resource| resource.name)
                 && self.masters(index)
                 && let Some(node) = self.backup_node(name).filter(|_| !mutant!(BackupListOmitted))
             {
@@ -87,7 +87,7 @@ impl Lockspace {
     }
 
     pub(crate) fn on_backup(&mut self, from: NodeId, name: ResourceName, confirm: bool) {
-        let Some(peer) = self.peers.get_mut(from) else { return };
+        let Some(peer) = self.peers.sender(from) else { return };
         peer.backup.insert(name);
         if confirm {
             self.send(from, &Extension::BackupConfirmed { name });

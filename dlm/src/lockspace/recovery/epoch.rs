@@ -95,7 +95,7 @@ impl Lockspace {
     /// Marks the resources that `lost` mastered as having no master, until this node reports its locks to the next one.
     fn lose_master(&mut self, lost: NodeId) {
         for index in self.table.resource_indexes() {
-            if let Some(resource) = self.table.resource_mut(index)
+            if let Some(resource) = self.table.resource_mut_if_present(index)
                 && resource.master == Master::Member(lost.slot)
             {
                 resource.master = Master::Lost;
@@ -108,13 +108,14 @@ impl Lockspace {
     /// lost node, or been dropped by a peer that was already in a later epoch.
     fn resend_requests(&mut self) {
         for index in self.table.resource_indexes() {
-            let Some(resource) = self.table.resource(index) else { continue };
+            let Some(resource) = self.table.resource_if_present(index) else { continue };
             let lost = resource.master == Master::Lost;
             if resource.master == Master::Here {
                 continue;
             }
             for lock in self.own_requests(index) {
-                let Some(entry) = self.table.lock_mut(lock) else { continue };
+                // Resending one request can make this node the master, which may refuse the others.
+                let Some(entry) = self.table.lock_mut_if_present(lock) else { continue };
                 entry.queued &= !lost;
                 if entry.held.is_none() && !entry.queued && !mutant!(NotAskedAgain) {
                     self.send_request(lock);
@@ -144,7 +145,7 @@ impl Lockspace {
         let tentative: BTreeSet<ArenaIndex> = std::mem::take(&mut self.tentative).into_iter().collect();
         for index in self.table.resource_indexes() {
             let offered = self.withdraw_offer(index);
-            let Some(resource) = self.table.resource_mut(index) else { continue };
+            let Some(resource) = self.table.resource_mut_if_present(index) else { continue };
             if resource.tentative && tentative.contains(&index) {
                 resource.master = Master::Lost;
                 resource.tentative = false;
@@ -175,7 +176,7 @@ impl Lockspace {
 
     /// Discards an unfinished rebuild, whose epoch was interrupted. The holders will report their locks again.
     fn abandon_rebuild(&mut self, index: ArenaIndex) {
-        let Some(resource) = self.table.resource_mut(index) else { return };
+        let Some(resource) = self.table.resource_mut_if_present(index) else { return };
         if !resource.rebuilding {
             return;
         }
@@ -215,7 +216,7 @@ impl Lockspace {
     /// Reports this node's locks on a resource whose master is lost to the directory node, which is the next master.
     fn report_locks(&mut self, index: ArenaIndex) {
         let Some(name) = self.table.resource(index).map(|resource| resource.name) else { return };
-        let Some(directory_node) = self.directory.node_of(bucket_of(name)) else { return };
+        let Some(directory_node) = self.directory.assigned_node(name) else { return };
         let own_locks = self.prepare_own_locks(index);
         let holds = !own_locks.is_empty();
         for (lock, op, mode) in own_locks {
@@ -373,7 +374,7 @@ impl Lockspace {
             self.table.locks_of(index).any(|(_, lock)| lock.owner == me && lock.held.is_some_and(has_current_value));
         let unfenced = self.victims.any_unfenced();
         let unscanned = self.victims.any_unscanned();
-        let Some(resource) = self.table.resource_mut(index) else { return };
+        let Some(resource) = self.table.resource_mut_if_present(index) else { return };
         if !resource.rebuilding {
             return;
         }
@@ -402,7 +403,7 @@ impl Lockspace {
         let is_unconfirmed = |resource: &crate::table::Resource| resource.master != Master::Member(from.slot);
         let table = &mut self.table;
         self.tentative.retain(|index| {
-            let Some(resource) = table.resource_mut(*index) else { return false };
+            let Some(resource) = table.resource_mut_if_present(*index) else { return false };
             resource.tentative &= is_unconfirmed(resource);
             resource.tentative
         });

@@ -123,7 +123,7 @@ impl Lockspace {
             let mut held = self.ranges.tables.get(&index).into_iter().flat_map(|table| table.held().iter());
             held.any(|lock| self.victims.is_unfenced(lock.owner.node)) && !mutant!(VictimRangesForgotten)
         };
-        let Some(resource) = self.table.resource(index) else { return false };
+        let Some(resource) = self.table.resource_if_present(index) else { return false };
         let has_retained_locks = resource.has_retained_locks && !mutant!(VictimResourceForgotten);
         self.has_extensions
             && self.masters(index)

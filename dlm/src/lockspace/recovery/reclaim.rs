@@ -20,6 +20,7 @@
 use std::collections::BTreeMap;
 
 use super::epoch::has_current_value;
+use crate::invariant::required;
 use crate::lockspace::{Input, Lockspace, Misuse, Output, Phase};
 use crate::mode::Mode;
 use crate::name::{LockId, NodeId, ResourceName};
@@ -72,7 +73,7 @@ impl Lockspace {
             for lock in others.map(|(lock, _)| lock).collect::<Vec<_>>() {
                 self.table.remove_lock(lock);
             }
-            let Some(resource) = self.table.resource_mut(index) else { continue };
+            let Some(resource) = self.table.resource_mut_if_present(index) else { continue };
             resource.master = Master::Lost;
             resource.tentative = false;
             resource.rebuilding = false;
@@ -178,7 +179,7 @@ impl Lockspace {
     /// them cannot be reclaimed.
     fn move_held(&mut self, predecessor: &Self, reclaim: &mut LockReclaim) -> Option<()> {
         for from in predecessor.table.resource_indexes() {
-            let Some(resource) = predecessor.table.resource(from) else { continue };
+            let Some(resource) = predecessor.table.resource_if_present(from) else { continue };
             let name = resource.name;
             let mut messages = Vec::new();
             for (_, lock) in predecessor.table.locks_of(from) {
@@ -219,7 +220,9 @@ impl Lockspace {
         self.glimpses.highest = predecessor.glimpses.highest;
         self.ranges.highest = predecessor.ranges.highest;
         for from in predecessor.table.resource_indexes() {
-            let Some(name) = predecessor.table.resource(from).map(|resource| resource.name) else { continue };
+            let Some(name) = predecessor.table.resource_if_present(from).map(|resource| resource.name) else {
+                continue;
+            };
             for (_, old) in predecessor.table.locks_of(from).filter(|(_, lock)| lock.wanted.is_some()) {
                 let Some(resource) = self.table.find_or_insert(name) else { continue };
                 let held = self.table.find_lock(self.me.slot, old.id);
@@ -237,7 +240,7 @@ impl Lockspace {
                 self.send_request(index);
             }
             for old in predecessor.ranges.tables.get(&from).into_iter().flat_map(|table| table.requests()) {
-                let Some(index) = self.table.find(name) else { continue };
+                let Some(index) = required(self.table.find(name), "the resource of a range request") else { continue };
                 self.submit_range(index, RangeLockRequest::new(old.id, self.as_own(old.lock), old.flags));
             }
         }

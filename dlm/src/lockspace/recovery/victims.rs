@@ -37,7 +37,7 @@ pub(crate) struct Victims {
     scans: BTreeMap<NodeId, Subjects>,
     recovered: BTreeSet<NodeId>,
     retained_locks: BTreeMap<ArenaIndex, Vec<RetainedLock>>,
-    /// The resources whose `awaits_fencing` or `awaits_scan` flag is set.
+    /// The resources whose `awaits_fencing` or `awaits_scan` flag is set. Some may have been freed since.
     pub(crate) blocked: Vec<ArenaIndex>,
 }
 
@@ -226,7 +226,7 @@ impl Lockspace {
             let unscanned = self.victims.any_unscanned();
             let blocked = std::mem::take(&mut self.victims.blocked);
             for index in blocked {
-                let Some(resource) = self.table.resource_mut(index) else { continue };
+                let Some(resource) = self.table.resource_mut_if_present(index) else { continue };
                 resource.awaits_fencing = false;
                 if resource.awaits_scan && unscanned {
                     self.victims.blocked.push(index);
@@ -237,7 +237,9 @@ impl Lockspace {
         }
         if let Some(unblocked) = unblocked {
             let is_affected = |index: &ArenaIndex| {
-                self.table.resource(*index).is_some_and(|resource| unblocked.contain(resource.name.subject()))
+                self.table
+                    .resource_if_present(*index)
+                    .is_some_and(|resource| unblocked.contain(resource.name.subject()))
             };
             resources.extend(self.table.resource_indexes().filter(is_affected));
         }
