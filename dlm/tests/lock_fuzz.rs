@@ -1,13 +1,19 @@
-//! Fuzzes the frame decoder: it must decode or reject any bytes, with memory bounded by their length.
+//! Fuzzes the frame decoder: it must decode or reject any bytes, with memory bounded by their length. Also fuzzes
+//! the engine: no sequence of messages may break an invariant of its tables.
 //!
 //! `LUNFS_LOCK_FRAMES` sets the number of inputs, and `LUNFS_LOCK_SEED` the first seed.
 
 // A failed check panics.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, unreachable_pub)]
 
+use std::collections::VecDeque;
 use std::panic::AssertUnwindSafe;
 
 use dlm::wire::{AnyMessage, FRAME_BYTES_MAX, Frames, VERSION, decode_any};
+use dlm::{
+    ByteRange, Class, Epoch, EpochRecord, Input, LockId, Lockspace, Mode, NodeId, Output, RangeFlags, RangeId,
+    RangeInput, RequestFlags, ResourceName,
+};
 use test_kit::{Rng, heap};
 
 use crate::simulation::random_messages::{EXTENSION_KINDS, KINDS, MessageGenerator};
@@ -107,4 +113,83 @@ fn any_input_is_decoded_or_rejected() {
         assert!(read > inputs / 10 && read < inputs / 10 * 9, "{read} of {inputs} were read");
     }
     println!("{inputs} inputs, {read} read");
+}
+
+/// An input of the local user, who has used the IDs up to `highest`. It may be a misuse.
+fn user_input(rng: &mut Rng, name: ResourceName, highest: &mut u64) -> Input {
+    let (lock, mode) = (LockId(highest.saturating_sub(rng.below(4))), *rng.pick(&Mode::ALL));
+    let manner = RequestFlags { try_only: rng.chance(30), alternate: None };
+    match rng.below(8) {
+        0..3 => {
+            *highest += 1;
+            Input::Request { lock: LockId(*highest), name, mode, manner }
+        }
+        3 => Input::Convert { lock, mode, manner, value: None },
+        4 => Input::Unlock { lock, value: None },
+        5 => Input::Cancel { lock },
+        6 => Input::Range(RangeInput::Cancel { wish: RangeId(lock.0) }),
+        _ => {
+            let (wish, owner, range, manner) = (RangeId(*highest), rng.below(2), ByteRange::WHOLE, RangeFlags::Wait);
+            Input::Range(RangeInput::Lock { wish, name, owner, process: 1, range, exclusive: true, manner })
+        }
+    }
+}
+
+/// Three members lock two resources across epochs. Their streams also carry repeated frames and arbitrary messages,
+/// which, unlike those of the simulation's faulty member, refer to locks that exist.
+fn run_with_arbitrary_messages(rng: &mut Rng) {
+    let nodes = [0, 1, 2].map(|slot| NodeId { slot, generation: 1 });
+    let names = [1, 2].map(|number| ResourceName { class: Class(2), number, generation: 0 });
+    let generator = MessageGenerator { names: &names, nodes: &nodes, lock_first: 1 };
+    let mut spaces = nodes.map(|node| Lockspace::new(node).with_extensions().moving_after(1));
+    let mut streams: [[VecDeque<Vec<u8>>; 3]; 3] = Default::default();
+    let mut record = EpochRecord { epoch: Epoch(1), members: nodes.to_vec(), ..EpochRecord::default() };
+    let mut highest = [0; 3];
+    for _ in 0..1000 {
+        let (at, from) = (rng.index(3), rng.index(3));
+        let input = match rng.below(200) {
+            0 => {
+                record.epoch.0 += 1;
+                record.leaving = Vec::from_iter(rng.chance(50).then_some(nodes[from]));
+                if rng.chance(15) {
+                    (record.members, record.victims) = (nodes[..2].to_vec(), vec![nodes[2]]);
+                }
+                continue;
+            }
+            1 => Input::Recovered { victim: nodes[2] },
+            2..20 if spaces[at].epoch() < record.epoch => Input::Epoch(record.clone()),
+            2..50 => {
+                let name = *rng.pick(&names);
+                user_input(rng, name, &mut highest[at])
+            }
+            50..65 => {
+                // Kind 0, a marker, would usually end the stream.
+                let kind = rng.between(1, u64::from(KINDS + EXTENSION_KINDS) - 1) as u8;
+                let message = match kind.checked_sub(KINDS) {
+                    Some(kind) => AnyMessage::Extension(generator.extension(rng, kind)),
+                    None => AnyMessage::Base(generator.message(rng, kind)),
+                };
+                Input::Frame { from: nodes[from], bytes: frame_of(&[message]) }
+            }
+            _ => {
+                let Some(bytes) = streams[from][at].pop_front() else { continue };
+                streams[from][at].extend(rng.chance(10).then(|| bytes.clone()));
+                Input::Frame { from: nodes[from], bytes }
+            }
+        };
+        spaces[at].handle(input).ok();
+        while let Some(output) = spaces[at].poll_output() {
+            if let Output::Send { to, frame } = output {
+                streams[at][usize::from(to.slot)].push_back(frame);
+            }
+        }
+    }
+}
+
+#[test]
+fn arbitrary_and_repeated_messages_break_no_invariant() {
+    for seed in test_kit::seeds::from_env("LUNFS_LOCK", 300) {
+        let result = std::panic::catch_unwind(|| run_with_arbitrary_messages(&mut Rng::new(seed)));
+        assert!(result.is_ok(), "repeat: LUNFS_LOCK_SEED={seed} LUNFS_LOCK_SEEDS=1 tests/run lock_fuzz::arbitrary");
+    }
 }
