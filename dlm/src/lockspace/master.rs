@@ -115,7 +115,7 @@ impl Lockspace {
     pub(super) fn process_request(&mut self, index: ArenaIndex) {
         let Some(lock) = self.table.lock(index) else { return };
         if self.withholds_replies(lock.resource) {
-            return;
+            return self.trace_wait(index);
         }
         // The request was cancelled while no master could reply.
         if lock.cancelled {
@@ -161,8 +161,22 @@ impl Lockspace {
         if converts && queue::is_deadlocked(&queue_entries, at) && !mutant!(ConversionCyclesIgnored) {
             return self.refuse(index, Refusal::Deadlock);
         }
+        self.trace_wait(index);
         self.send_queued(index);
         self.send_blocking_callbacks(resource);
+    }
+
+    /// Logs why a request waits. Only the master knows both the requester and the obstacle.
+    fn trace_wait(&self, index: ArenaIndex) {
+        if tracing::enabled!(tracing::Level::DEBUG)
+            && let Some(lock) = self.table.lock(index)
+            && let Some(resource) = self.table.resource(lock.resource)
+            && let Some(mode) = lock.wanted
+        {
+            let node = self.node_in_slot(lock.owner).map(tracing::field::display);
+            let reason = self.obstacle(lock.resource, mode).unwrap_or("conflicting lock");
+            tracing::debug!(resource = %resource.name, node, %mode, reason, "master queues a request");
+        }
     }
 
     /// Grants every waiting request that can be granted, and sends blocking callbacks for the rest.

@@ -205,7 +205,7 @@ impl Lockspace {
         });
     }
 
-    fn node_in_slot(&self, slot: u16) -> Option<NodeId> {
+    pub(crate) fn node_in_slot(&self, slot: u16) -> Option<NodeId> {
         if slot == self.me.slot { Some(self.me) } else { self.peers.in_slot(slot) }
     }
 }

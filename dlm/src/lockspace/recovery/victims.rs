@@ -154,29 +154,44 @@ impl Victims {
 }
 
 impl Lockspace {
-    /// Whether any mode of the resource is blocked at present; see `is_blocked_for`.
+    /// Whether any mode of the resource is blocked at present; see `obstacle`.
     pub(crate) fn is_blocked(&self, index: ArenaIndex) -> bool {
         self.is_blocked_for(index, Mode::Exclusive)
             || self.table.resource(index).is_some_and(|entry| entry.awaits_fencing && self.victims.any_unfenced())
     }
 
-    /// Whether `mode` must wait for a victim's recovery, a rebuild, a migration, a backup record or a leave.
     pub(crate) fn is_blocked_for(&self, index: ArenaIndex, mode: Mode) -> bool {
+        self.obstacle(index, mode).is_some()
+    }
+
+    /// Why `mode` must wait even if no granted lock conflicts with it.
+    pub(crate) fn obstacle(&self, index: ArenaIndex, mode: Mode) -> Option<&'static str> {
         // With the extensions, a victim's read lock blocks only the modes that conflict with it.
         let conflicts = |held: Mode| {
             !self.has_extensions || held.writes() || !held.compatible(mode) && !mutant!(VictimReadersIgnored)
         };
         let retained_locks = || self.victims.retained_locks.get(&index).into_iter().flatten();
-        let blocked = |resource: &Resource| {
-            resource.rebuilding && !mutant!(GrantedWhileRebuilding)
-                || resource.awaits_fencing && self.victims.any_unfenced() && conflicts(resource.ceiling)
-                || resource.awaits_scan && self.victims.any_unscanned()
-                || resource.has_retained_locks && retained_locks().any(|retained| conflicts(retained.held))
-                || self.backup.awaits(resource.name)
-                || resource.offered.is_some() && !mutant!(GrantedWhileOffered)
-                || self.victims.journal_names(resource.name.subject())
-        };
-        self.is_resigning() || self.table.resource(index).is_some_and(blocked)
+        if self.is_resigning() {
+            return Some("the master is leaving");
+        }
+        let resource = self.table.resource(index)?;
+        if resource.rebuilding && !mutant!(GrantedWhileRebuilding) {
+            Some("the resource is being rebuilt")
+        } else if resource.awaits_fencing && self.victims.any_unfenced() && conflicts(resource.ceiling) {
+            Some("an unfenced victim may hold it")
+        } else if resource.awaits_scan && self.victims.any_unscanned() {
+            Some("a victim's journal is not scanned")
+        } else if resource.has_retained_locks && retained_locks().any(|retained| conflicts(retained.held)) {
+            Some("a victim holds it")
+        } else if self.backup.awaits(resource.name) {
+            Some("its backup record is not confirmed")
+        } else if resource.offered.is_some() && !mutant!(GrantedWhileOffered) {
+            Some("the resource is migrating")
+        } else if self.victims.journal_names(resource.name.subject()) {
+            Some("a victim's journal is not replayed")
+        } else {
+            None
+        }
     }
 
     /// Whether events about `node` are obsolete, because no epoch will name it again.
