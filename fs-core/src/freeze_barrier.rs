@@ -52,6 +52,9 @@ impl FreezeBarrier {
     /// # Errors
     /// `Interrupted`.
     pub async fn pass(&self) -> Result<ChangePermit<'_>, FsError> {
+        if tracing::enabled!(tracing::Level::DEBUG) && !matches!(*self.state.lock(), State::Open | State::OpenForGood) {
+            tracing::debug!(reason = "the volume is frozen", "change waits");
+        }
         interrupt::unless_interrupted(self.permits.read()).await.map(ChangePermit)
     }
 

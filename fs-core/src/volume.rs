@@ -255,6 +255,7 @@ impl Volume {
     /// `error` if it is not `Contended`; errors of the lock service.
     pub async fn wait_for_lock(&self, error: FsError) -> Result<(), FsError> {
         let FsError::Contended { lock } = error else { return Err(error) };
+        tracing::debug!(%lock, reason = "a try-lock has failed", "operation restarts");
         if lock == QUOTAS_WITH_TIMEOUT {
             drop(Box::pin(self.quotas.lock_with_timeout(&self.env, &self.glocks)).await?);
         } else {

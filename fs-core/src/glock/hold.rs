@@ -322,6 +322,26 @@ impl GlockUsage {
     }
 }
 
+/// Why a demotion is deferred no longer.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum HoldEnd {
+    NoTurn,
+    NoCredit,
+    TurnOver,
+    Idle,
+}
+
+impl HoldEnd {
+    const fn reason(self) -> &'static str {
+        match self {
+            Self::NoTurn => "no turn with a collision",
+            Self::NoCredit => "earlier deferrals were in vain",
+            Self::TurnOver => "the turn is over",
+            Self::Idle => "the node is idle",
+        }
+    }
+}
+
 /// The times of the current turn.
 struct TurnTimes {
     began: Duration,
@@ -390,14 +410,17 @@ impl Glocks {
         let mut busy_at = Duration::ZERO;
         let mut idle = Duration::ZERO;
         let mut extensions = 0;
-        let (last, is_turn_over) = loop {
+        let (last, end) = loop {
             let upgrade_needed = pin!(glock.upgrade_needed.notified());
             let usage = GlockUsage::of(&glock);
             // The demote request can overtake the operation that has just been granted the glock.
             let turn = self.hold_policy.turn_times(name, usage.has_holders.then_some(requested_at));
-            let Some(turn) = turn.filter(|_| has_credit || usage.is_upgraded_early) else { break (usage, false) };
+            let Some(turn) = turn else { break (usage, HoldEnd::NoTurn) };
+            if !has_credit && !usage.is_upgraded_early {
+                break (usage, HoldEnd::NoCredit);
+            }
             if now.saturating_sub(turn.began) >= turn.length {
-                break (usage, true);
+                break (usage, HoldEnd::TurnOver);
             }
             // A program is not idle while it waits for a commit, or while the lookup before its change waits for the
             // disk. Peers' calls do the same, so a server counts only its work.
@@ -409,8 +432,12 @@ impl Glocks {
             if gap >= tolerated && !usage.is_working && !is_busy_elsewhere {
                 idle += (gap - tolerated).min(slept.unwrap_or(gap));
                 if moment + idle >= turn.pause {
-                    break (usage, false);
+                    break (usage, HoldEnd::Idle);
                 }
+            }
+            if slept.is_none() {
+                let reason = if usage.is_working || is_busy_elsewhere { "in use" } else { "more work is likely" };
+                tracing::debug!(lock = %name, turn_ms = turn.length.as_millis(), reason, "keeping a glock");
             }
             let has_slept = matches!(select(upgrade_needed, pin!(sleep(moment))).await, Either::Right(_));
             // The `Env` need not have a monotonic clock, so the time slept counts too.
@@ -422,6 +449,8 @@ impl Glocks {
             }
             extensions += u32::from(turn.is_extended);
         };
+        let kept = now.saturating_sub(requested_at);
+        tracing::debug!(lock = %name, kept_us = kept.as_micros(), reason = end.reason(), "hold time ends");
         // One read and one change are not enough: a program may do those, and then wait for its peer.
         let works = last.works_begun.wrapping_sub(first.works_begun).saturating_add(extensions);
         let was_worthwhile = works > 2 || works > 0 && last.changes > 1;
@@ -431,7 +460,7 @@ impl Glocks {
         }
         // The turn is over while changes continue, so the next read upgrades early. Otherwise a lookup would wait for
         // one turn of the peer, and the change after it for another.
-        if was_worthwhile && is_turn_over && self.is_held_for_changes(name) {
+        if was_worthwhile && end == HoldEnd::TurnOver && self.is_held_for_changes(name) {
             self.hold_policy.update(name, |history| history.upgrades = history.upgrades.max(UPGRADES_MIN));
         }
     }

@@ -333,6 +333,7 @@ impl Glocks {
         match wait {
             None => Ok(GlockGuard::new(self, glock, mode)),
             Some(wait) => {
+                tracing::debug!(lock = %glock.name, %mode, reason = glock.state.lock().obstacle(), "holder waits");
                 interrupt::unless_interrupted(
                     QueuedHolder { glocks: self, glock, mode, is_admitted: false, wait }.wait_until_admitted(),
                 )
@@ -376,13 +377,20 @@ impl Glocks {
         }
         let wait = (waits && self.is_shared).then(|| self.contention().wait(guard.name().subject()));
         let requested_at = if self.is_shared { self.contention().now() } else { Duration::ZERO };
-        let mode = match &wait {
+        let (mode, reason) = match &wait {
             // After a shared grant for a reader, the refused operation would have to convert again, and a busy peer
             // would always be first.
-            Some(_) if glock.state.lock().is_conversion_refused => Mode::Exclusive,
-            Some(_) => self.hold_policy.mode_to_request(glock.name, grant, requested_at),
-            None => grant,
+            Some(_) if glock.state.lock().is_conversion_refused => (Mode::Exclusive, "a conversion was refused"),
+            Some(_) => match self.hold_policy.mode_to_request(glock.name, grant, requested_at) {
+                mode if mode == grant => (mode, "an operation needs it"),
+                mode => (mode, "a change is likely to follow this read"),
+            },
+            None => (grant, "try-lock"),
         };
+        let is_awaited = wait.is_some();
+        if is_awaited {
+            tracing::debug!(lock = %glock.name, %mode, reason, "requesting a glock");
+        }
         glock.state.lock().is_upgraded_early = mode != grant;
         let outcome = self.service.acquire(guard.name(), mode, waits).await;
         drop(wait);
@@ -391,9 +399,14 @@ impl Glocks {
         state.is_upgraded_early &= outcome.as_ref().is_ok_and(|outcome| *outcome != Grant::Refused);
         let outcome = outcome?;
         if outcome == Grant::Refused {
+            let reason = if waits { "conversion deadlock" } else { "a try-lock conflicts with a peer" };
+            tracing::debug!(lock = %glock.name, %mode, reason, "glock refused");
             // A demotion must not wait for the peers that use an inode, so it gets the iopen glock shared.
             state.is_conversion_refused |= waits && glock.name.kind != Kind::Iopen;
             return Ok(None);
+        }
+        if is_awaited {
+            tracing::debug!(lock = %glock.name, from = %state.granted, to = %mode, "glock granted");
         }
         state.is_conversion_refused &= mode != Mode::Exclusive;
         state.granted = mode;
@@ -652,6 +665,8 @@ impl GlockGuard<'_> {
             std::mem::replace(&mut state.granted, keep)
         };
         if before != keep {
+            let payload_bytes = payload.map(<[u8]>::len);
+            tracing::debug!(lock = %self.glock.name, from = %before, to = %keep, payload_bytes, "glock demoted");
             self.glocks.service.demote_with_payload(self.glock.name, keep, payload);
         }
     }

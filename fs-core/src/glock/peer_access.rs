@@ -38,9 +38,15 @@ impl Glocks {
         let expects_change = self.hold_policy.expects_change(name, now);
         let entered = {
             let mut state = glock.state.lock();
-            (state.can_serve_glimpse() && (!state.is_glimpsed || expects_change)).then(|| state.enter(Mode::Shared))
+            if !state.can_serve_glimpse() {
+                Err("not held exclusively, or a writer is queued")
+            } else if state.is_glimpsed && !expects_change {
+                Err("unchanged since the last glimpse")
+            } else {
+                Ok(state.enter(Mode::Shared))
+            }
         };
-        let Some(wait) = entered else {
+        let Ok(wait) = entered.inspect_err(|reason| tracing::debug!(lock = %name, reason, "glimpse declined")) else {
             self.put_glock(&glock);
             return Ok(None);
         };
@@ -85,6 +91,7 @@ impl Glocks {
 
     /// As [`Glocks::glimpse`], even if this node is likely to change the inode next.
     pub(crate) async fn glimpse_anyway(&self, name: Name) -> Result<Option<Arc<[u8]>>, FsError> {
+        tracing::debug!(lock = %name, "glimpsing");
         interrupt::unless_interrupted(self.service.glimpse(name)).await
     }
 
@@ -136,6 +143,7 @@ impl Glocks {
         if self.is_lease_valid() {
             return Ok(());
         }
+        tracing::debug!("waiting for the lease");
         interrupt::unless_interrupted(self.service.wait_for_lease()).await?
     }
 

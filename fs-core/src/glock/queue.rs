@@ -79,6 +79,11 @@ impl GlockState {
         }
     }
 
+    /// Why a new holder has been queued.
+    pub(super) const fn obstacle(&self) -> &'static str {
+        if self.is_demoting { "it is being demoted" } else { "a local operation holds it" }
+    }
+
     pub(super) fn admit(&mut self, mode: Mode) {
         match mode {
             Mode::Exclusive => {

@@ -80,10 +80,19 @@ struct Route {
 }
 
 impl Route {
-    fn admits(&self, access: Access, now: Duration) -> bool {
+    /// The error is the reason not to ship.
+    fn check(&self, access: Access, now: Duration) -> Result<(), &'static str> {
         let left = if access == Access::Read { self.reads_left } else { self.budget };
-        let is_recent = now.saturating_sub(self.changed_at) < CHANGE_INTERVAL_MAX;
-        left > 0 && (is_recent && now >= self.avoided_until || mutant!(EagerShipping))
+        match left {
+            0 if self.has_busy_thread => Err("a thread is busy"),
+            0 if self.light_turns < LIGHT_TURNS_MIN => Err("too few light turns"),
+            0 if access == Access::Read => Err("the node mostly reads"),
+            0 => Err("the budget is used up"),
+            _ if mutant!(EagerShipping) => Ok(()),
+            _ if now.saturating_sub(self.changed_at) >= CHANGE_INTERVAL_MAX => Err("no recent change"),
+            _ if now < self.avoided_until => Err("it was refused or did not pay"),
+            _ => Ok(()),
+        }
     }
 
     fn count_read(&mut self, now: Duration) {
@@ -182,6 +191,8 @@ impl Routes {
         if route.light_turns >= LIGHT_TURNS_MIN || mutant!(EagerShipping) {
             (route.budget, route.reads_left) = (BUDGET_MIN << route.doublings, READS_PER_CHANGE);
         }
+        let (light_turns, ships) = (route.light_turns, route.budget > 0);
+        tracing::debug!(inode = %ino, changes = turn.changes, light_turns, ships, "turn ended");
         routes.insert(ino, route);
     }
 
@@ -207,11 +218,11 @@ impl Routes {
         self.update(ino, |route| route.light_turns >= LIGHT_TURNS_MIN && route.budget == 0) == Some(true)
     }
 
-    /// Whether to ship an operation on `inodes`, which is then counted.
-    pub(crate) fn admit(&self, inodes: &[InodeNo], access: Access, now: Duration) -> bool {
+    /// Decides to ship an operation on `inodes` and counts it, or returns the reason not to.
+    pub(crate) fn admit(&self, inodes: &[InodeNo], access: Access, now: Duration) -> Result<(), &'static str> {
         let State { routes, pace } = &mut *self.0.lock();
-        if !inodes.iter().all(|ino| routes.get(*ino).is_some_and(|route| route.admits(access, now))) {
-            return false;
+        for ino in inodes {
+            routes.get(*ino).ok_or("not contended")?.check(access, now)?;
         }
         pace.longest_gap = pace.longest_gap.max(now.saturating_sub(pace.called_at));
         pace.called_at = now;
@@ -223,7 +234,7 @@ impl Routes {
                 (None, _) => {}
             }
         }
-        true
+        Ok(())
     }
 
     /// Records the end of a call, whose duration is no pause of the program.
@@ -277,7 +288,7 @@ mod tests {
 
     /// Counts the operations that are admitted from 2.1 s on, `gap` apart.
     fn admitted(routes: &Routes, access: Access, gap: Duration) -> usize {
-        (0..5000).take_while(|count| routes.admit(&[INO], access, MS * 2100 + gap * *count)).count()
+        (0..5000).take_while(|count| routes.admit(&[INO], access, MS * 2100 + gap * *count).is_ok()).count()
     }
 
     const CHANGE: Access = Access::Change { thread: None };
@@ -290,7 +301,7 @@ mod tests {
         assert!(!ships(&[(2000, 2)]));
         assert!(!ships(&[(2000, 2), (2020, 2), (2050, 7)]), "the last turn is busy");
         assert!(ships(&[(0, 2), (2050, 2)]), "the turns of the peers are slow");
-        let ships_later = |turns| after_turns(turns).admit(&[INO], CHANGE, MS * 6100);
+        let ships_later = |turns| after_turns(turns).admit(&[INO], CHANGE, MS * 6100).is_ok();
         assert!(ships_later(LIGHT));
         assert!(!ships_later(&[(0, 2), (6050, 2)]), "the turns are far apart");
         assert!(!ships_later(&[(0, 2), (50, 2)]), "the turns are long ago");
@@ -314,7 +325,7 @@ mod tests {
             let times = (0..100).map(|count| MS * (2100 + 100 * count));
             let admitted = times.take_while(|now| {
                 routes.note_read_ended(Some(reader), *now);
-                routes.admit(&[INO], Access::Change { thread: Some(7) }, *now)
+                routes.admit(&[INO], Access::Change { thread: Some(7) }, *now).is_ok()
             });
             admitted.count()
         };
@@ -331,7 +342,7 @@ mod tests {
     #[test]
     fn a_node_that_mostly_reads_stops_shipping() {
         let routes = after_turns(LIGHT);
-        assert!(routes.admit(&[INO], CHANGE, MS * 2100));
+        assert_eq!(routes.admit(&[INO], CHANGE, MS * 2100), Ok(()));
         assert_eq!(admitted(&routes, Access::Read, MS), 32);
         assert_eq!(admitted(&routes, CHANGE, MS), 0);
     }

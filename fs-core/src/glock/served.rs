@@ -77,6 +77,7 @@ impl ServedChange {
     pub(crate) fn approve(&self, glocks: &Glocks, outcome: Outcome) -> Result<(), FsError> {
         let is_current = self.call.is_current() && glocks.is_lease_valid();
         if !is_current && !mutant!(LateCallExecuted) {
+            tracing::debug!(lock = %self.target, reason = "its session or the lease has ended", "call refused");
             return Err(FsError::Unanswered);
         }
         self.outcome.set(outcome).map_err(|_| FsError::Bug("a shipped change needs a second transaction"))
@@ -123,6 +124,7 @@ impl Glocks {
                 let peer = current().filter(|change| change.target == name).map(|change| change.id.requester().slot);
                 let own_changes = guard.glock.state.lock().changes;
                 if peer.is_some_and(|peer| !guard.glock.state.lock().served_run.extend(peer, own_changes)) {
+                    tracing::debug!(lock = %name, reason = "the peer is the only writer", "call refused");
                     return Err(FsError::Unanswered);
                 }
                 guard.invalidation = Some(Box::new(Mutex::new(invalidation)));

@@ -83,6 +83,11 @@ impl Journal {
     }
 
     pub(crate) async fn prepare_inode_demotion_with(&self, ino: InodeNo, checksum: Checksum) -> Result<(), FsError> {
+        if tracing::enabled!(tracing::Level::DEBUG)
+            && let Some(blocks) = self.state.lock().dirty.get(&ino).map(BTreeSet::len)
+        {
+            tracing::debug!(inode = %ino, blocks, "writing back file data");
+        }
         if mutant!(DemoteKeepsLog) {
             self.write_demoted_data(ino).await?;
         } else {
@@ -153,9 +158,13 @@ impl Journal {
                 state.demotions.should_empty(owner, backlog_blocks)
             };
             if should_empty {
+                tracing::debug!(block = %owner.number(), reason = "cheaper than more revokes", "emptying the log");
                 self.empty().await?;
             }
             let number = self.state.lock().uncommitted(owner, |_| true);
+            if number != 0 {
+                tracing::debug!(block = %owner.number(), transaction = number, "committing the glock's changes");
+            }
             self.flush(number).await?;
             self.remove_from_log(owner).await?;
         }
@@ -176,6 +185,7 @@ impl Journal {
             let owners = self.state.lock().revoked_with(owner);
             // `write_revokes` would do this too, but would block commits meanwhile.
             let count: usize = owners.iter().map(|owner| self.state.lock().replayable.of(*owner).count()).sum();
+            tracing::debug!(block = %owner.number(), glocks = owners.len(), blocks = count, "writing back, revoking");
             if count > CONCURRENT_BLOCKS_MAX || self.checkpointing.try_write().is_err() || mutant!(DemoteKeepsTail) {
                 self.write_back_glocks(&owners).await?;
             }
@@ -183,6 +193,7 @@ impl Journal {
                 return self.disk.flush().await;
             }
             if !self.write_revokes(&owners).await? {
+                tracing::debug!(block = %owner.number(), reason = "no space for the revokes", "emptying the log");
                 self.empty().await?;
             }
         }

@@ -113,6 +113,7 @@ impl Journal {
             return self.write_demoted_data(ino).await;
         };
         let after = header(&image)?;
+        tracing::debug!(inode = %ino, "writing the dinode in place, without a commit");
         for step in steps(&image, before, after) {
             let write_dinode = async {
                 if let Some(block) = step {

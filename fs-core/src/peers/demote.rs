@@ -130,6 +130,12 @@ async fn demote_or_withdraw(volume: &Volume, request: DemoteRequest<'_>) {
 async fn demote(volume: &Volume, request: &DemoteRequest<'_>) -> Result<(), FsError> {
     let &DemoteRequest { name, keep, is_idle, .. } = request;
     let will_use_deferred_mode = keep == Mode::Unlocked && volume.glocks.is_busy_with_direct_io(name);
+    let reason = match (is_idle, will_use_deferred_mode) {
+        (true, _) => "too many idle glocks",
+        (false, true) => "conflicting request; direct I/O needs no hold time",
+        (false, false) => "conflicting request",
+    };
+    tracing::debug!(lock = %name, to = %keep, reason, "demotion begins");
     if !is_idle
         && !will_use_deferred_mode
         && (matches!(name.resource().kind, Kind::Inode | Kind::Rgrp) || name == Name::RENAME)
@@ -149,6 +155,7 @@ async fn demote(volume: &Volume, request: &DemoteRequest<'_>) -> Result<(), FsEr
         if invalidation.is_complete() || mutant!(InvalidationNotRechecked) {
             break lock;
         }
+        tracing::debug!(lock = %name, reason = "the kernel has cached more", "invalidating again");
     };
     if !is_idle {
         volume.glocks.note_demotion(name, keep);
@@ -156,6 +163,7 @@ async fn demote(volume: &Volume, request: &DemoteRequest<'_>) -> Result<(), FsEr
     // Deferred mode conflicts with readers too, so it is always demoted to unlocked.
     let keep = if name.as_deferred().is_some() { Mode::Unlocked } else { keep };
     if keep.covers(lock.granted()) {
+        tracing::debug!(lock = %name, reason = "already demoted", "demotion skipped");
         return Ok(());
     }
     lock.begin_demotion();
@@ -214,6 +222,8 @@ async fn write_back_and_demote(
             {
                 lock.demote(Mode::Unlocked);
                 volume.refs.freeing.iopen_demoted.notify_one();
+            } else {
+                tracing::debug!(lock = %name, reason = "the inode is referenced", "demotion skipped");
             }
         }
         // A node keeps its journal's glock until it unmounts.

@@ -122,7 +122,9 @@ impl Calls {
                 .spawn(async move { call.reply(&handler(call.request.get(1..).unwrap_or_default())) });
         }
         if state.queued.len() >= QUEUED_MAX || state.is_refusing {
+            let reason = if state.is_refusing { "the node is stopping" } else { "too many calls are queued" };
             drop(state);
+            tracing::debug!(node = %from, reason, "call refused");
             return call.reply(&[]);
         }
         state.queued.push_back(call);

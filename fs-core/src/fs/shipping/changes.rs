@@ -1,7 +1,7 @@
 //! Ships writes, creates, unlinks and renames. Each returns `None` if the caller must run the operation itself.
 
 use super::doubt::inherited_call;
-use super::requester::{Shipped, after_change};
+use super::requester::{Shipped, after_change, not_shipped};
 use super::wire::{Change, DATA_BYTES_MAX, is_ordinary};
 use crate::error::FsError;
 use crate::fs::Fs;
@@ -23,7 +23,7 @@ impl Fs {
         let is_small = (1..=DATA_BYTES_MAX).contains(&data.len()) && offset <= i64::MAX.unsigned_abs();
         let is_deferred = self.volume.glocks.has(Name::deferred(ino), Mode::Shared);
         if !is_small || is_deferred && inherited_call().is_none() {
-            return Ok(None);
+            return not_shipped(ino, &"write", if is_small { "deferred mode" } else { "its size or offset" });
         }
         let change = Change::Write { offset: (!flags.append).then_some(offset), data };
         if self.ship(ino, change, caller).await?.is_none() {
@@ -92,7 +92,7 @@ impl Fs {
         caller: Caller,
     ) -> Result<Option<()>, FsError> {
         if mode == RenameMode::Exchange || !is_ordinary(from.name) || !is_ordinary(to.name) {
-            return Ok(None);
+            return not_shipped(to.dir, &"rename", "an exchange, or a special name");
         }
         let credentials = self.volume.disk.credentials.get();
         let change = Change::Rename {

@@ -36,7 +36,6 @@ impl Fs {
     pub(super) async fn resolve_inherited(&self, [jid, id @ ..]: CallWords) -> Result<Option<Outcome>, FsError> {
         let (jid, id) = u32::try_from(jid).ok().zip(id_from(id)).ok_or(FsError::Unanswered)?;
         let finding = self.find_receipt(jid, id).await.map_err(after_change)?;
-        tracing::debug!(?finding, "looked for the receipt of a change of the previous daemon");
         match finding {
             Finding::Applied(outcome) => Ok(Some(outcome)),
             Finding::Absent => {
@@ -66,7 +65,11 @@ impl Fs {
             self.volume.disk.health.check()?;
             self.volume.glocks.wait_for_lease().await?;
             match self.search_receipt(jid, id).await {
-                Ok(Some(finding)) => return Ok(finding),
+                Ok(Some(finding)) => {
+                    let is_applied = matches!(finding, Finding::Applied(_));
+                    tracing::debug!(journal = jid, is_applied, "looked for the receipt of a change without a reply");
+                    return Ok(finding);
+                }
                 Ok(None) => {}
                 // A node of an older release may be writing the block.
                 Err(error) if self.volume.may_have_raced(&error, races) => races += 1,

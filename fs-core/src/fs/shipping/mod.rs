@@ -26,6 +26,7 @@ use std::sync::atomic::AtomicU64;
 
 use parking_lot::Mutex;
 
+use crate::format::log::Writer;
 use crate::format::receipt::COUNT_BITS;
 use crate::types::Timestamp;
 use crate::types::options::{MountOptions, NewOwner};
@@ -67,6 +68,11 @@ impl Drop for SlotGuard<'_> {
     fn drop(&mut self) {
         self.slots.0.lock().remove(&self.slot);
     }
+}
+
+/// An incarnation as the lock manager logs it.
+fn node_id(node: Writer) -> String {
+    format!("{}.{}", node.slot, node.generation)
 }
 
 /// The mount options that affect the result of a change. A node serves only peers with the same ones.

@@ -1,10 +1,11 @@
 //! Finds the server of an inode, and sends calls to it.
 
+use std::fmt::Display;
 use std::sync::atomic::Ordering;
 
 use super::doubt::{call_words, inherited_call};
 use super::wire::{Change, Query, Reply, Request};
-use super::{SlotGuard, semantics_of};
+use super::{SlotGuard, node_id, semantics_of};
 use crate::error::FsError;
 use crate::format::receipt::{CallId, Finding, Outcome};
 use crate::fs::Fs;
@@ -53,34 +54,46 @@ impl Fs {
     }
 
     /// Decides whether to ship an operation on `inodes`. If so, returns the first one whose glock this node lacks.
-    async fn admit(&self, inodes: &[InodeNo], access: Access) -> Result<Option<InodeNo>, FsError> {
+    async fn admit(
+        &self,
+        inodes: &[InodeNo],
+        access: Access,
+        call: &(dyn Display + Sync),
+    ) -> Result<Option<InodeNo>, FsError> {
         let glocks = &self.volume.glocks;
         for ino in inodes {
             // This waits for a demotion in progress, after which a local operation would request the glock again.
             if glocks.lock_if_granted(Name::inode(*ino), Mode::Shared).await?.is_none() {
-                let is_connected = glocks.is_lease_valid() && !glocks.is_cut_off();
-                return Ok(
-                    (is_connected && glocks.routes.admit(inodes, access, glocks.contention().now())).then_some(*ino)
-                );
+                if !glocks.is_lease_valid() || glocks.is_cut_off() {
+                    return not_shipped(*ino, call, "no lease, or cut off from peers");
+                }
+                return match glocks.routes.admit(inodes, access, glocks.contention().now()) {
+                    Ok(()) => Ok(Some(*ino)),
+                    Err(reason) => not_shipped(*ino, call, reason),
+                };
             }
         }
+        tracing::trace!(inode = inodes.first().map(|ino| ino.get()), %call, reason = "glock is held", "not shipped");
         Ok(None)
     }
 
     /// Sends a request that may be repeated or abandoned. Without a reply, the result is `Moved`.
     pub(super) async fn ask(&self, session: Session, name: Name, request: &Request<'_>) -> Result<Reply, FsError> {
         let Some(channel) = self.volume.glocks.calls() else { return Ok(Reply::Refused) };
-        Ok(match unless_interrupted(channel.call(session, name, &request.encode())).await? {
+        trace_call(session, name, request);
+        let reply = match unless_interrupted(channel.call(session, name, &request.encode())).await? {
             Delivery::Reply(bytes) => Reply::decode(&bytes),
             Delivery::Unsent | Delivery::Lost => Reply::Moved,
-        })
+        };
+        tracing::debug!(lock = %name, call = %request, %reply, "call returned");
+        Ok(reply)
     }
 
     /// Passes the server of `ino` to `call`, and follows the glock if that has moved. `None`: no peer has done
     /// anything, and the caller must run the operation itself.
     async fn call_server<F: Future<Output = Result<Reply, FsError>>>(
         &self,
-        ino: InodeNo,
+        (ino, operation): (InodeNo, &(dyn Display + Sync)),
         call: impl Fn(Server) -> F,
     ) -> Result<Option<(Reply, Server)>, FsError> {
         let (glocks, name) = (&self.volume.glocks, Name::inode(ino));
@@ -111,20 +124,21 @@ impl Fs {
             glocks.routes.set_server(ino, None);
             if reply != Reply::Moved {
                 glocks.routes.avoid(ino, glocks.contention().now());
-                return Ok(None);
+                return not_shipped(ino, operation, "the holder refuses");
             }
         }
         glocks.routes.note_no_server(ino);
-        Ok(None)
+        not_shipped(ino, operation, "no stable sole holder")
     }
 
     /// Ships a query. `None`: the caller must run the operation itself.
     pub(super) async fn query(&self, ino: InodeNo, query: Query<'_>) -> Result<Option<Reply>, FsError> {
-        if self.admit(&[ino], Access::Read).await?.is_none() {
+        if self.admit(&[ino], Access::Read, &query).await?.is_none() {
             return Ok(None);
         }
         let request = Request::Query { ino, query };
-        let found = self.call_server(ino, |server| self.ask(server.session, Name::inode(ino), &request)).await?;
+        let found =
+            self.call_server((ino, &request), |server| self.ask(server.session, Name::inode(ino), &request)).await?;
         Ok(found.map(|(reply, _)| reply))
     }
 
@@ -149,20 +163,21 @@ impl Fs {
             return Ok(outcome.map(|outcome| Shipped { outcome, call: None }));
         }
         if volume.check_writable().is_err() || volume.is_frozen() {
-            return Ok(None);
+            return not_shipped(ino, &change, "the volume is not writable");
         }
         // A node that holds one directory of a rename ships it too. Otherwise two nodes could keep taking the other
         // directory from each other.
         let thread = self.calling_thread();
-        let Some(remote) = self.admit(inodes, Access::Change { thread }).await? else { return Ok(None) };
-        let Some(slot) = self.claim_slot() else { return Ok(None) };
+        let Some(remote) = self.admit(inodes, Access::Change { thread }, &change).await? else { return Ok(None) };
+        let Some(slot) = self.claim_slot() else { return not_shipped(ino, &change, "too many in flight") };
         if changes_entries {
             // A node's directory changes become durable in order.
             journal.flush(journal.last_structural_change()).await?;
         }
         let began = volume.glocks.contention().now();
-        let replied =
-            self.call_server(remote, |server| self.send_change(server, (ino, change), caller, slot.slot)).await;
+        let replied = self
+            .call_server((remote, &change), |server| self.send_change(server, (ino, change), caller, slot.slot))
+            .await;
         outdate_entries().await;
         let Some((reply, server)) = replied? else { return Ok(None) };
         volume.glocks.contention().note_shipped(Name::inode(ino), began);
@@ -198,9 +213,11 @@ impl Fs {
             CallId::new(slot, server.session.own, channel.epoch(), self.shipping.calls.fetch_add(1, Ordering::Relaxed));
         let data = if let Change::Write { data, .. } = change { data } else { &[] };
         if with_call_record(|record| record.store(call_words(server.jid, id), data)) == Some(false) {
+            tracing::debug!(inode = %ino, call = %change, reason = "the ledger cannot record it", "call refused");
             return Ok(Reply::Refused);
         }
         let request = Request::Change { ino, id, caller, change }.encode();
+        trace_call(server.session, Name::inode(ino), &change);
         // While the session exists, the change can still take effect. A killed process must keep its file locks until
         // then.
         let steps = InterruptibleSteps::begin();
@@ -212,6 +229,7 @@ impl Fs {
             Delivery::Unsent => Reply::Moved,
             Delivery::Lost => Reply::Unknown,
         };
+        tracing::debug!(lock = %Name::inode(ino), call = %change, %reply, "call returned");
         let reply = match reply {
             Reply::Moved | Reply::Refused | Reply::NotFound | Reply::Exists | Reply::Done(_) => reply,
             _ if mutant!(ReceiptIgnored) => Reply::Moved,
@@ -237,6 +255,16 @@ impl Fs {
             invalidation.taken_back().await;
         }
     }
+}
+
+fn trace_call(session: Session, lock: Name, call: &dyn Display) {
+    tracing::debug!(%lock, %call, node = %node_id(session.peer), "shipping");
+}
+
+/// Logs why the caller must run an operation itself.
+pub(super) fn not_shipped<T>(ino: InodeNo, call: &dyn Display, reason: &str) -> Result<Option<T>, FsError> {
+    tracing::debug!(inode = %ino, %call, reason, "not shipped");
+    Ok(None)
 }
 
 /// The error of an operation that may have taken effect. A program would repeat it after EINTR.

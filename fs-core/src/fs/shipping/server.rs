@@ -1,13 +1,14 @@
 //! Executes the calls of peers.
 
+use std::fmt::Display;
 use std::pin::pin;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use futures_util::StreamExt;
 
-use super::semantics_of;
 use super::wire::{Change, DATA_BYTES_MAX, ENTRIES_MAX, Query, Reply, Request};
+use super::{node_id, semantics_of};
 use crate::error::FsError;
 use crate::format::dinode::Dinode;
 use crate::format::receipt::{CallId, Finding, Outcome};
@@ -40,7 +41,11 @@ impl Fs {
                 let call: Arc<dyn IncomingCall> = Arc::from(call);
                 let reply = match self.serve_watch_call(call.request()).await {
                     Some(reply) => reply,
-                    None => self.execute(&call).await.encode(),
+                    None => {
+                        let reply = self.execute(&call).await;
+                        trace_reply(call.request(), &reply);
+                        reply.encode()
+                    }
                 };
                 call.reply(&reply);
             })
@@ -51,9 +56,11 @@ impl Fs {
     async fn execute(&self, call: &Arc<dyn IncomingCall>) -> Reply {
         let (volume, glocks) = (&self.volume, &self.volume.glocks);
         // A freeze and an unmount wait for the permit.
-        let Some(_permit) = volume.gate.try_pass() else { return Reply::Refused };
-        let is_available = !*self.stopped.borrow() && glocks.is_lease_valid();
-        let Some(request) = Request::decode(call.request()).filter(|_| is_available) else { return Reply::Refused };
+        let Some(_permit) = volume.gate.try_pass() else { return refuse("the volume is frozen") };
+        if *self.stopped.borrow() || !glocks.is_lease_valid() {
+            return refuse("the node is stopping or has no lease");
+        }
+        let Some(request) = Request::decode(call.request()) else { return refuse("unknown request") };
         let result = match request {
             Request::Offer { ino, semantics } => self.consider_offer(ino, semantics).await,
             Request::Query { ino, query } => self.answer(ino, query).await,
@@ -70,12 +77,21 @@ impl Fs {
             self.handle_error(&result);
         }
         let is_valid = self.volume.glocks.is_lease_valid() && self.volume.disk.health.check().is_ok();
-        result.ok().filter(|_| is_valid).unwrap_or(Reply::Refused)
+        match result {
+            Ok(reply) if is_valid => reply,
+            Ok(_) => refuse("the node has withdrawn or has no lease"),
+            // The step that has given up has logged its reason.
+            Err(FsError::Unanswered) => Reply::Refused,
+            Err(error) => refuse(error),
+        }
     }
 
     /// Runs `operation` with a timeout on each of its lock waits.
     async fn bounded<T>(&self, operation: impl Future<Output = Result<T, FsError>>) -> Result<T, FsError> {
-        with_lock_timeout(&self.volume.env, LOCK_TIMEOUT, operation).await?.ok_or(FsError::Unanswered)
+        with_lock_timeout(&self.volume.env, LOCK_TIMEOUT, operation).await?.ok_or_else(|| {
+            tracing::debug!(reason = "a glock was not granted in time", "call refused");
+            FsError::Unanswered
+        })
     }
 
     /// Whether this node holds the glock of `ino` in `mode`, after a demotion in progress.
@@ -96,7 +112,7 @@ impl Fs {
     async fn consider_offer(&self, ino: InodeNo, semantics: u64) -> Result<Reply, FsError> {
         self.volume.check_writable()?;
         if semantics != semantics_of(&self.volume.options) {
-            return Ok(Reply::Refused);
+            return Ok(refuse("the options acl, quota or suiddir differ"));
         }
         let is_holder = self.holds(ino, Mode::Exclusive).await?;
         Ok(if is_holder { Reply::Accepted { jid: self.volume.journal.jid() } } else { Reply::Moved })
@@ -113,7 +129,7 @@ impl Fs {
             let mut invalidation = self.volume.glocks.begin_invalidation(Name::inode(ino), Mode::Shared);
             invalidation.taken_back().await;
             if !invalidation.is_complete() {
-                return Ok(Reply::Refused);
+                return Ok(refuse("the kernel has cached more"));
             }
         }
         if !mutant!(ShippedLookupBeforeCommit) {
@@ -133,7 +149,7 @@ impl Fs {
             }
             Query::Getxattr(name) => {
                 let reply = match ops::xattrs::getxattr(volume, ino, name).await {
-                    Ok(value) if value.len() > DATA_BYTES_MAX => Reply::Refused,
+                    Ok(value) if value.len() > DATA_BYTES_MAX => refuse("the value is too long"),
                     Err(FsError::NoAttribute) => Reply::NotFound,
                     value => Reply::Bytes(value?),
                 };
@@ -150,7 +166,9 @@ impl Fs {
                 (Reply::Entries { stat: glimpse::encode(volume, &dir), entries }, journal.last_change(ino))
             }
             // Only a demotion writes back the kernel's dirty pages.
-            Query::Sync if volume.glocks.has_cached_pages(Name::inode(ino)) => (Reply::Refused, 0),
+            Query::Sync if volume.glocks.has_cached_pages(Name::inode(ino)) => {
+                (refuse("the kernel has cached pages"), 0)
+            }
             Query::Sync => {
                 journal.sync_inode(ino).await?;
                 (Reply::Done(Outcome::default()), 0)
@@ -198,7 +216,8 @@ impl Fs {
     ) -> Reply {
         let volume = &self.volume;
         let slot = id.fits(volume.block_size()).then(|| self.shipping.served.claim(id.slot));
-        let Some(_slot) = slot.flatten() else { return Reply::Refused };
+        let Some(_slot) = slot.flatten() else { return refuse("its receipt slot is in use or invalid") };
+        tracing::debug!(inode = %ino, call = %change, node = %node_id(id.requester()), "serving");
         let served = Arc::new(ServedChange {
             call: Arc::clone(call),
             id,
@@ -271,5 +290,19 @@ impl Fs {
             Finding::Absent => Reply::NotFound,
             Finding::Reused => Reply::Exists,
         })
+    }
+}
+
+/// Logs the reason for a refusal. The call itself is logged with its reply.
+fn refuse(reason: impl Display) -> Reply {
+    tracing::debug!(reason = reason.to_string(), "call refused");
+    Reply::Refused
+}
+
+fn trace_reply(request: &[u8], reply: &Reply) {
+    if tracing::enabled!(tracing::Level::DEBUG)
+        && let Some(call) = Request::decode(request)
+    {
+        tracing::debug!(inode = call.inode().map(InodeNo::get), %call, %reply, "call served");
     }
 }

@@ -3,6 +3,8 @@
 //! Each message has a type (u8), a count (u16) of numbers (u64 each), and then byte strings, each after its length
 //! (u16). Numbers are little-endian. A node refuses a request of an unknown type.
 
+use std::fmt::{self, Display, Formatter};
+
 use crate::dir::{self, Link};
 use crate::format::dirent::NAME_BYTES_MAX;
 use crate::format::receipt::{CallId, Outcome};
@@ -77,6 +79,15 @@ pub(super) enum Change<'a> {
     },
 }
 
+impl Request<'_> {
+    pub(super) const fn inode(&self) -> Option<InodeNo> {
+        match *self {
+            Self::Offer { ino, .. } | Self::Query { ino, .. } | Self::Change { ino, .. } => Some(ino),
+            Self::Receipt { .. } => None,
+        }
+    }
+}
+
 impl Change<'_> {
     /// The inodes that the change concerns: `ino`, which is that of its call, and a rename's other directory.
     pub(super) fn inodes(&self, ino: InodeNo) -> Vec<InodeNo> {
@@ -113,6 +124,58 @@ pub(super) enum Reply {
         stat: Vec<u8>,
         entries: Vec<DirEntry>,
     },
+}
+
+// For the log, which gets escaped names and no data.
+impl Display for Request<'_> {
+    fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Offer { .. } => f.write_str("offer"),
+            Self::Query { query, .. } => query.fmt(f),
+            Self::Change { change, .. } => change.fmt(f),
+            Self::Receipt { .. } => f.write_str("receipt"),
+        }
+    }
+}
+
+impl Display for Query<'_> {
+    fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Getattr => f.write_str("getattr"),
+            Self::Getxattr(name) => write!(f, r#"getxattr("{}")"#, name.escape_ascii()),
+            Self::Lookup(name) => write!(f, r#"lookup("{}")"#, name.escape_ascii()),
+            Self::Links(names) => write!(f, "compare({} dentries)", names.len()),
+            Self::Readdir { .. } => f.write_str("readdir"),
+            Self::Sync => f.write_str("fsync"),
+        }
+    }
+}
+
+impl Display for Change<'_> {
+    fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Write { data, .. } => write!(f, "write({} bytes)", data.len()),
+            Self::Create { name, .. } => write!(f, r#"create("{}")"#, name.escape_ascii()),
+            Self::Unlink { name } => write!(f, r#"unlink("{}")"#, name.escape_ascii()),
+            Self::Rename { name, new_name, .. } => {
+                write!(f, r#"rename("{}", "{}")"#, name.escape_ascii(), new_name.escape_ascii())
+            }
+        }
+    }
+}
+
+impl Display for Reply {
+    fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Moved => "moved",
+            Self::Refused => "refused",
+            Self::Unknown => "unknown",
+            Self::NotFound => "not-found",
+            Self::Exists => "exists",
+            Self::Accepted { .. } => "accepted",
+            Self::Done(_) | Self::Bytes(_) | Self::Entry { .. } | Self::Links(_) | Self::Entries { .. } => "done",
+        })
+    }
 }
 
 /// The types 32 to 63, and from 96 on, are those of `tree_copy`.
