@@ -47,6 +47,7 @@ impl KernelCache {
         let passed = barrier.passed.notified();
         let hold = barrier.progress.lock().hold;
         if !hold.is_zero() {
+            tracing::debug!(inode = node.0, limit_ms = hold.as_millis(), "yielding to the attribute barrier");
             self.clock.timeout(hold, passed).await;
         }
     }
@@ -59,6 +60,7 @@ impl KernelCache {
         if !self.may_be_stale(node) || self.serves_probe() {
             return Ok(());
         }
+        tracing::debug!(inode = node.0, reason = "size, mode or owner may be stale", "attribute barrier waits");
         if let Some(update) = self.with_attributes(node, |cached| cached.size.take_overdue(self.now())).flatten() {
             // This probe waits for the inode lock, which the requester may hold, so it runs in the background.
             let cache = Arc::clone(self);
@@ -130,6 +132,9 @@ impl KernelCache {
                     });
                     return Ok(());
                 }
+                let reason =
+                    if has_access { "the kernel has another size" } else { "the kernel has another mode or owner" };
+                tracing::debug!(inode = node.0, reason, "attribute barrier probes again");
                 progress.hold = (progress.hold * 2).clamp(HOLD_FIRST, HOLD_MAX);
             }
             if failures < EAGER_PROBES {

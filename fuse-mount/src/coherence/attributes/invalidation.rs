@@ -24,6 +24,7 @@ impl KernelCache {
         if keeps_shared || !self.table.lock().is_known(node) || mutant!(KeepAttributes) {
             return;
         }
+        tracing::debug!(inode = node.0, "invalidating attributes");
         self.yield_to_barrier(node).await;
         // This fails while the reply that introduces the inode, or its last FORGET, is in flight.
         while !kernel.invalidate_attributes(node) && !mutant!(InvalidateOnce) {
@@ -31,6 +32,7 @@ impl KernelCache {
             // Stop waiting: the kernel applies a READDIRPLUS reply only after concurrent lookups of its entries, and
             // those can wait for the peer that has requested this glock.
             if self.now() >= expiry {
+                tracing::debug!(inode = node.0, reason = "the kernel lacks the inode", "invalidation deferred");
                 self.defer_invalidation(kernel, node);
                 break;
             }

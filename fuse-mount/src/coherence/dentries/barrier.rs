@@ -56,11 +56,18 @@ impl KernelCache {
             match step {
                 None => return Ok(()),
                 Some(BarrierStep::Compare(mut suspects)) => {
+                    let suspect_count = suspects.len();
                     // Old negative dentries are invalidated unchecked. Comparing them in each barrier would keep taking
                     // the glock from a peer that creates files.
                     let mut changed: Dentries =
                         suspects.extract_if(.., |(_, it)| it.is_old_negative(self.now())).collect();
                     changed.extend(self.changed_dentries(fs, attr.ino, suspects).await?);
+                    tracing::debug!(
+                        inode = node.0,
+                        suspects = suspect_count,
+                        outdated = changed.len(),
+                        "directory barrier has compared dentries"
+                    );
                     // An unchanged dentry must stay: invalidating it would detach mounts below it and break getcwd(3).
                     let outcome = match changed.iter().map(|(_, record)| record.expiry).max() {
                         Some(expiry) => invalidate(changed.clone(), expiry).await?,
@@ -77,6 +84,11 @@ impl KernelCache {
                     }
                 }
                 Some(BarrierStep::AwaitChange(unapplied)) => {
+                    tracing::debug!(
+                        inode = node.0,
+                        reason = "the kernel has not applied a local change",
+                        "directory barrier waits"
+                    );
                     // The thread that made the change may need the barrier for its next one, with the inode lock held.
                     drop(turn);
                     match invalidate(Vec::new(), unapplied.expiry).await? {

@@ -95,6 +95,11 @@ impl KernelCache {
             if !pause.is_zero() {
                 continue;
             }
+            tracing::debug!(
+                inode = node.0,
+                reason = "a local call holds the directory",
+                "dentry invalidation is blocked"
+            );
             let (change, is_changing) = self.last_change(node);
             // Another comparison could wait for a whole turn of the peer.
             let known = Some(&outdated.dentries).filter(|it| !it.is_empty() && outdated.change == change);
@@ -110,6 +115,7 @@ impl KernelCache {
                 biased;
                 outcome = &mut wait => return Ok(outcome),
                 are_unusable = force => if are_unusable && is_unchanged() {
+                    tracing::debug!(inode = node.0, reason = "no stale dentry is usable", "directory barrier passed");
                     return Ok(InvalidationOutcome::Pass);
                 },
             }

@@ -69,6 +69,13 @@ impl PageInvalidation {
         let node = self.node;
         let Some(kernel) = cache.kernel() else { return };
         let is_writable = cache.file_matches(node, |file| file.is_writable) && !mutant!(SkipLateWriteback);
+        tracing::debug!(
+            inode = node.0,
+            start = range.start,
+            end = range.end,
+            may_be_dirty = is_writable,
+            "invalidating pages"
+        );
         let mut notified = std::pin::pin!(cache.while_serving(async {
             let disturbance = cache.disturb(node);
             if let Some(disturbance) = &disturbance {
@@ -82,6 +89,7 @@ impl PageInvalidation {
         let interval = *stuck_after;
         let mut waited = Duration::ZERO;
         while cache.clock.timeout(interval, &mut notified).await.is_none() {
+            tracing::debug!(inode = node.0, reason = "the invalidation is blocked or slow", "admitting parked READs");
             cache.admit_parked(node, &self.range);
             *stuck_after = (interval * 2).min(STUCK_AFTER_MAX);
             waited += interval;

@@ -274,6 +274,7 @@ impl KernelCache {
     pub(super) async fn yield_to_invalidation(&self, node: FuseNodeId) {
         let is_invalidating = |file: &CachedFile| file.invalidators > 0;
         if self.file_matches(node, is_invalidating) {
+            tracing::debug!(inode = node.0, reason = "pages are being invalidated", "GETATTR waits");
             self.clock.timeout(YIELD_MAX, self.wait_while(node, is_invalidating)).await;
         }
     }
@@ -282,6 +283,7 @@ impl KernelCache {
     async fn yield_to_reads(&self, node: FuseNodeId) {
         let has_parked = |file: &CachedFile| !file.parked.is_empty();
         if self.file_matches(node, has_parked) {
+            tracing::debug!(inode = node.0, reason = "READs are parked", "write waits");
             self.clock.timeout(YIELD_MAX, self.wait_while(node, has_parked)).await;
         }
     }

@@ -59,6 +59,7 @@ impl KernelCache {
         range: Range<u64>,
     ) -> Result<AdmittedRead, Errno> {
         if self.file_matches(node, |file| file.unsaved.overlaps(&range)) {
+            tracing::debug!(inode = node.0, reason = "it would overwrite stores to a mapping", "READ refused");
             return Err(Errno::INTR);
         }
         let thread = requester::thread();
@@ -70,6 +71,9 @@ impl KernelCache {
                 if file.admits_reads(is_frozen) {
                     return Ok(self.admit(node, file, range.clone(), thread));
                 }
+                let reason =
+                    if file.invalidations > 0 { "pages are being invalidated" } else { "the volume is frozen" };
+                tracing::debug!(inode = node.0, offset = range.start, reason, "READ parked");
                 let (admit, admitted) = oneshot::channel();
                 file.parked.push(ParkedRead { range: range.clone(), thread, admit });
                 Err(admitted)
