@@ -124,14 +124,17 @@ impl DaemonRestart {
         if self.fs.inode_count() > INODES_KEPT_MAX {
             timeout(EVICTION_MAX, budget::evict_unused(&self.fs, self.mount)).await.ok();
         }
+        tracing::debug!("restart: waiting for cached dentries to expire");
         tokio::time::sleep(self.cache.time_until_expiry(self.tracker.ledger())).await;
         if !reads_dentries && timeout(TRY_FOR, self.expire_dentries()).await.is_err() {
             return Err("a directory is busy; see 'lunfs locks' and try again later".into());
         }
+        tracing::debug!("restart: moving services away and writing changes in place");
         if !self.services.drain().await {
             return Err("a service has not stopped; see 'lunfs service list'".into());
         }
         self.fs.drain().await.map_err(|error| format!("cannot write the journal: {}", one_line(&error)))?;
+        tracing::debug!("restart: beginning the grace period");
         let announcement = self.locks.grace.begin().await.map_err(|cause| format!("{cause}; try again later"))?;
         match self.pause(&announcement.protection).await {
             Ok(paused_at) => {
@@ -177,6 +180,7 @@ impl DaemonRestart {
         let mut limit = FIRST_PAUSE;
         loop {
             let paused_at = now().0;
+            tracing::debug!(limit_ms = limit.as_millis(), "restart: waiting for running requests");
             self.tracker.pause();
             let quiesce = async {
                 self.until_idle().await;
@@ -217,6 +221,7 @@ impl DaemonRestart {
 
     /// Transfers the FUSE connection to the guardian. Blocks.
     pub(super) fn transfer_connection(&self, ending: Ending) {
+        tracing::debug!("leaving the connection to the guardian");
         self.tracker.close();
         self.guardian.dismiss(ending);
     }

@@ -146,15 +146,22 @@ pub(crate) async fn inherit(
     let clock = &*frontend.platform.clock;
     let locks = &frontend.locks().ok_or(io::ErrorKind::Unsupported)?;
     let reclaim = Reclaimer { fs, locks, clock };
+    tracing::debug!(is_restart = note.is_some(), "takeover: reclaiming file locks");
     let mut reclaimed = reclaim.run(ledger, note.as_ref()).await;
     let revocation = Revocation::find(ledger, fs, locks, &mut reclaimed).await;
     let Reclaimed { locks: kept, pinned, protection } = reclaimed;
+    tracing::debug!(
+        file_locks = kept.len(),
+        in_grace_period = protection.is_some(),
+        "takeover: waiting for cached dentries to expire"
+    );
     clock.sleep(frontend.cache.time_until_expiry(ledger)).await;
     if let Err(error) = go.await {
         // Peers would otherwise keep their file lock requests waiting for the rest of the grace period.
         locks.grace.end().await;
         return Err(error);
     }
+    tracing::debug!("takeover: the guardian has stopped reading; loading the ledger");
     ledger.reload()?;
     if let Some(revocation) = revocation.as_ref() {
         revocation.apply(ledger);

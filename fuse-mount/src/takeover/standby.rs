@@ -187,7 +187,7 @@ impl StandbyState {
                 // The daemon was killed between sending the reply and freeing the slot.
                 opcode if !opcode.has_no_reply() && !shared.is_pending(slot) => shared.ledger.finish(slot),
                 _ if slot.is_repeatable() => shared.hold(slot),
-                _ => shared.fail(slot, slot.error()),
+                _ => shared.fail(slot, slot.error(), "the previous daemon had begun it, or its data is lost"),
             }
         }
         Ok(shared)
@@ -213,7 +213,7 @@ impl StandbyState {
             let request = slot.opcode().name();
             let inode = slot.node().0;
             let pid = slot.pid();
-            self.fail(slot, Errno::IO);
+            self.fail(slot, Errno::IO, "it ends each daemon");
             tracing::error!(request, inode, pid, "request failed with EIO: each daemon that executed it has ended");
         }
     }
@@ -232,7 +232,7 @@ impl StandbyState {
         let failed: Vec<RequestSlot> = self.waiting.lock().extract_if(.., blocks).collect();
         for slot in failed {
             self.ledger.raise(HeaderField::CacheExpiry, u64::try_from(expiry.as_micros()).unwrap_or(0));
-            self.fail(slot, Errno::STALE);
+            self.fail(slot, Errno::STALE, "it blocks a READDIRPLUS reply");
         }
     }
 
@@ -246,12 +246,16 @@ impl StandbyState {
         };
         let failed: Vec<RequestSlot> = self.waiting.lock().extract_if(.., blocks).collect();
         for slot in failed {
-            self.fail(slot, Errno::IO);
+            self.fail(slot, Errno::IO, "it blocks the invalidation of pages");
         }
     }
 
     pub(super) fn receive(&self, slot: RequestSlot, buffer: &Buffer) {
-        if self.ledger.defer(slot, || buffer.to_vec()).is_ok() { self.hold(slot) } else { self.fail(slot, Errno::IO) }
+        if self.ledger.defer(slot, || buffer.to_vec()).is_ok() {
+            self.hold(slot)
+        } else {
+            self.fail(slot, Errno::IO, "the ledger cannot store it")
+        }
     }
 
     fn read(&self, is_stopping: &AtomicBool) {
@@ -292,15 +296,26 @@ impl StandbyState {
                 self.reply(slot, if self.has_lost_changes() { Errno::IO.0 } else { 0 })
             }
             // The page was cached under a glock that is lost.
-            Opcode::WRITE if slot.is_writeback() => self.fail(slot, Errno::IO),
+            Opcode::WRITE if slot.is_writeback() => self.fail(slot, Errno::IO, "its glock is lost"),
             // The write's last page may or may not be locked, so an invalidation can neither skip nor await it.
             Opcode::WRITE if slot.locks_pages() && self.has_old_pages.load(Ordering::SeqCst) => {
-                self.fail(slot, slot.error());
+                self.fail(slot, slot.error(), "old pages are still cached");
             }
-            Opcode::READ if slot.locks_pages() && self.may_hide_stores(slot.node()) => self.fail(slot, Errno::INTR),
-            _ if is_inspected && is_lunfs(slot.pid()) => self.fail(slot, Errno::NOTCONN),
+            Opcode::READ if slot.locks_pages() && self.may_hide_stores(slot.node()) => {
+                self.fail(slot, Errno::INTR, "it would overwrite stores to a mapping")
+            }
+            _ if is_inspected && is_lunfs(slot.pid()) => self.fail(slot, Errno::NOTCONN, "lunfs itself must not wait"),
             _ if is_inspected && is_mount_command(slot.pid()) => self.administrative.lock().push(slot),
-            _ => self.waiting.lock().push(slot),
+            opcode => {
+                tracing::debug!(
+                    request = opcode.name(),
+                    inode = slot.node().0,
+                    pid = slot.pid(),
+                    reason = "no daemon",
+                    "request deferred"
+                );
+                self.waiting.lock().push(slot);
+            }
         }
     }
 
@@ -342,7 +357,8 @@ impl StandbyState {
         slot.mark(state::REPLIED, true);
     }
 
-    fn fail(&self, slot: RequestSlot, errno: Errno) {
+    fn fail(&self, slot: RequestSlot, errno: Errno, reason: &str) {
+        slot.trace_refusal(errno, reason);
         if slot.opcode() == Opcode::WRITE && slot.locks_pages() {
             self.rereading.lock().insert(slot.node());
         }
@@ -370,7 +386,7 @@ impl StandbyState {
         };
         if Instant::now() >= self.administrative_deadline {
             for slot in std::mem::take(&mut *self.administrative.lock()) {
-                self.fail(slot, Errno::NOTCONN);
+                self.fail(slot, Errno::NOTCONN, "mount and umount must not wait");
             }
         }
         let is_failing = self.is_failing.load(Ordering::SeqCst);
@@ -379,8 +395,10 @@ impl StandbyState {
         for slot in released {
             if slot.opcode() == Opcode::FLUSH {
                 self.reply_early(slot);
+            } else if is_failing {
+                self.fail(slot, Errno::IO, "no daemon has come in time");
             } else {
-                self.fail(slot, if is_failing { Errno::IO } else { Errno::INTR });
+                self.fail(slot, Errno::INTR, "its process was killed");
             }
         }
     }

@@ -143,6 +143,7 @@ impl Reclaimer<'_> {
             kept = pinned.iter().map(|ino: &InodeNo| FuseNodeId(ino.get())).collect();
         }
         let (locks, lost): (Vec<_>, Vec<_>) = all.into_iter().partition(|granted| kept.contains(&granted.node));
+        tracing::debug!(kept = locks.len(), lost = lost.len(), "takeover: file locks verified");
         let released = lost.iter().map(|granted| self.locks.on_release(granted.node, granted.handle));
         futures_util::future::join_all(released).await;
         Reclaimed { locks, pinned, protection: covering }

@@ -7,10 +7,10 @@ use std::io;
 use std::sync::atomic::AtomicU64;
 
 use super::{Ledger, LedgerRecord, LedgerTable};
-use crate::kernel::FuseNodeId;
 use crate::kernel::native::Opcode;
 use crate::kernel::native::abi::requests::{BatchForgetIn, InHeader};
 use crate::kernel::native::intercept::Receipt;
+use crate::kernel::{Errno, FuseNodeId};
 
 pub(super) const SLOT_WORDS: usize = 64;
 const STATE: usize = 0;
@@ -86,6 +86,18 @@ impl RequestSlot {
 
     fn len_bytes(self) -> usize {
         self.halves(REQUEST)[0] as usize
+    }
+
+    /// Logs why the request fails without being executed.
+    pub(in super::super) fn trace_refusal(self, errno: Errno, reason: &str) {
+        tracing::debug!(
+            request = self.opcode().name(),
+            inode = self.node().0,
+            pid = self.pid(),
+            errno = self.limit_error(errno.0),
+            reason,
+            "request refused"
+        );
     }
 
     /// Whether the slot or the spill file has the whole request.

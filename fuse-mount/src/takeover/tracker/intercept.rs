@@ -26,8 +26,9 @@ impl Interceptor for Tracker {
 
     fn replay(self: Arc<Self>, session: Arc<dyn RequestExecutor>) -> SessionFlow {
         self.session.get_or_init(|| Arc::downgrade(&session));
-        let (suspected, others): (Vec<_>, _) =
+        let (suspected, others): (Vec<_>, Vec<_>) =
             self.take_deferred().into_iter().partition(|(slot, _)| suspects::is_suspect(*slot));
+        tracing::debug!(requests = others.len(), suspects = suspected.len(), "executing the deferred requests");
         let executor = Arc::clone(&session);
         let mut next = SessionFlow::Continue;
         let repeat = move |slot: RequestSlot, bytes: &[u8]| {
@@ -70,6 +71,14 @@ impl Interceptor for Tracker {
             IntakeMode::Closed => true,
         };
         if defers && self.ledger.defer(slot, || buffer.to_vec()).is_ok() {
+            let reason = if *intake == IntakeMode::Paused { "restart" } else { "the daemon is being replaced" };
+            tracing::debug!(
+                request = slot.opcode().name(),
+                inode = slot.node().0,
+                pid = slot.pid(),
+                reason,
+                "request deferred"
+            );
             return true;
         }
         self.count(slot);

@@ -235,6 +235,7 @@ impl Tracker {
         };
         let Some(inherited) = inherited else { return Ok(()) };
         let adopted = self.service.adopt(inherited).await;
+        tracing::debug!(inode = untagged(id).0, errno = adopted.err().map(|errno| errno.0), "adoption ended");
         if matches!(adopted, Ok(()) | Err(Errno::STALE))
             && self.update(|inodes| inodes.adopted(id, adopted.is_ok())) == Some(true)
         {

@@ -175,22 +175,38 @@ impl Tracker {
 
     /// Whether the refusal covers a thread's request for `files`.
     pub(crate) async fn refuses(self: &Arc<Self>, thread: u32, files: [Option<FuseNodeId>; 2]) -> bool {
+        self.refusal_of(thread, files).await.is_some()
+    }
+
+    /// Why the refusal covers that request, if it does.
+    pub(super) async fn refusal_of(
+        self: &Arc<Self>,
+        thread: u32,
+        files: [Option<FuseNodeId>; 2],
+    ) -> Option<&'static str> {
         if !self.is_refusing() {
-            return false;
+            return None;
         }
         let version = self.refused.version();
         if self.permitted.get(thread, self.now()) != Some(version) {
             let covers = self.inspect(move |tracker| tracker.has_new_loss() || tracker.refused.covers(thread));
-            if self.host.clock.timeout(SEARCH_MAX, covers).await != Some(Ok(false)) {
-                return self.is_refusing();
+            match self.host.clock.timeout(SEARCH_MAX, covers).await {
+                Some(Ok(false)) => self.permitted.insert(thread, version),
+                _ if !self.is_refusing() => return None,
+                Some(Ok(true)) => return Some("its program may have lost changes or locks"),
+                _ => return Some("its process cannot be inspected in time"),
             }
-            self.permitted.insert(thread, version);
         }
         let released = async {
             while self.inodes.lock().refuses_all(files) {
                 self.host.clock.sleep(RELEASE_POLL).await;
             }
         };
-        self.host.clock.timeout(RELEASE_MAX, released).await.is_none()
+        self.host
+            .clock
+            .timeout(RELEASE_MAX, released)
+            .await
+            .is_none()
+            .then_some("a descriptor with a loss is still open")
     }
 }

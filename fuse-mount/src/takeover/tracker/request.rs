@@ -127,6 +127,11 @@ impl TrackedRequest {
         if self.opcode == Opcode::SETLKW { Errno::IO } else { Errno::AGAIN }
     }
 
+    fn refuse<T>(&self, errno: Errno, reason: &str) -> Result<T, Errno> {
+        self.slot.trace_refusal(errno, reason);
+        Err(errno)
+    }
+
     fn check(&mut self, inodes: &mut Inodes, request: &FuseRequest) -> Result<Vec<(FuseNodeId, Adoption)>, Errno> {
         let id = self.id();
         let changes = std::mem::take(&mut self.footprint.changes);
@@ -155,7 +160,7 @@ impl TrackedRequest {
                     inodes.note_test(handle);
                 }
                 if self.tracker.denies_lock(id, lock) && !inodes.is_revoked(handle) {
-                    return Err(self.denial());
+                    return self.refuse(self.denial(), "its shared memory is revoked");
                 }
                 inodes.begin_lock(handle, lock);
                 self.effect = LedgerEffect::Locks { handle, lock };
@@ -163,7 +168,7 @@ impl TrackedRequest {
             FuseRequest::Getlk { handle, .. } => inodes.note_test(handle),
             // After a failed direct write the kernel truncates the file to its cached size, which may be stale.
             FuseRequest::Setattr(Setattr { handle: Some(handle), .. }) if inodes.set_refused(handle, false) => {
-                return Err(Errno::IO);
+                return self.refuse(Errno::IO, "it follows a refused direct write");
             }
             FuseRequest::Setattr(Setattr {
                 change: SetAttr { permissions: None, uid: None, gid: None, size_bytes: None, .. },
@@ -175,7 +180,7 @@ impl TrackedRequest {
             FuseRequest::Write(write) if inodes.has_lost() => _ = inodes.set_refused(write.handle, false),
             FuseRequest::Release { handle, .. } => self.released = Some(handle),
             FuseRequest::Fsync { handle, .. } if inodes.take_error(id, handle, self.author.pid) => {
-                return Err(Errno::IO);
+                return self.refuse(Errno::IO, "it reports lost changes");
             }
             FuseRequest::Fsync { .. } | FuseRequest::Syncfs => self.effect = LedgerEffect::Syncs,
             FuseRequest::Flush { handle, owner } => {
@@ -187,7 +192,7 @@ impl TrackedRequest {
             _ => {}
         }
         if self.footprint.handles.iter().flatten().any(|handle| inodes.is_revoked(*handle)) {
-            return Err(Errno::IO);
+            return self.refuse(Errno::IO, "its descriptor is revoked");
         }
         let mut adoptions = Vec::new();
         for id in self.footprint.nodes.into_iter().flatten() {
@@ -254,15 +259,17 @@ impl TrackedRequest {
     async fn check_clearance(&mut self) -> Result<(), Errno> {
         let tracker = &self.tracker;
         let thread = self.slot.pid();
-        let is_cleared = match self.clearance {
-            Clearance::AllPrograms => true,
-            Clearance::UnrefusedPrograms if tracker.host.processes.is_own(thread) => true,
-            Clearance::UnrefusedPrograms => !tracker.refuses(thread, self.footprint.nodes).await,
-            Clearance::NoProgram => false,
+        let refusal = match self.clearance {
+            Clearance::AllPrograms => None,
+            Clearance::UnrefusedPrograms if tracker.host.processes.is_own(thread) => None,
+            Clearance::UnrefusedPrograms => tracker.refusal_of(thread, self.footprint.nodes).await,
+            Clearance::NoProgram => Some("a refused program may have mapped the file"),
         };
+        let Some(reason) = refusal else { return Ok(()) };
+        self.slot.trace_refusal(Errno::IO, reason);
         // A refused SYNCFS still runs, so that the changes of other programs are synced before it fails.
-        if is_cleared || self.opcode == Opcode::SYNCFS {
-            self.is_refused = !is_cleared;
+        if self.opcode == Opcode::SYNCFS {
+            self.is_refused = true;
             return Ok(());
         }
         if self.slot.is_direct_write() {
@@ -292,6 +299,11 @@ impl TrackedRequest {
             Ok(())
         };
         let admitted = admitted.await;
+        // The process does not get this error for a RELEASE or a FLUSH.
+        if admitted == Err(Errno::STALE) && !matches!(self.opcode, Opcode::RELEASE | Opcode::RELEASEDIR | Opcode::FLUSH)
+        {
+            self.slot.trace_refusal(Errno::STALE, "the inherited inode is stale");
+        }
         if admitted.is_err() && self.opcode == Opcode::WRITE && self.slot.locks_pages() {
             let (offset, len) = (self.slot.io().offset, self.slot.io().size);
             self.tracker.service.write_refused(untagged(self.id()), offset..offset.saturating_add(len.into()));
@@ -420,12 +432,16 @@ impl InterceptedRequest for TrackedRequest {
             return;
         }
         match self.effect {
-            LedgerEffect::Unlocks { handle } if tracker.inodes.lock().is_revoked(handle) => errno = Errno::IO.0,
+            LedgerEffect::Unlocks { handle } if tracker.inodes.lock().is_revoked(handle) => {
+                self.slot.trace_refusal(Errno::IO, "its descriptor is revoked");
+                errno = Errno::IO.0;
+            }
             // After ENOSYS the kernel sends no further FLUSH, and close(2) could not report lost writes.
             LedgerEffect::Unlocks { .. } if self.opcode == Opcode::FLUSH => {
                 errno = if tracker.ledger.get(HeaderField::OmitsOpens) == 0 { 0 } else { Errno::NOSYS.0 };
             }
             LedgerEffect::Locks { handle, lock } if errno == 0 && !tracker.accept_lock(self.id(), handle, lock) => {
+                self.slot.trace_refusal(self.denial(), "its shared memory is revoked");
                 errno = self.denial().0;
             }
             LedgerEffect::Empties if errno == 0 => tracker.inodes.lock().note_emptied(self.id()),

@@ -80,6 +80,7 @@ impl Inodes {
         for subject in &pending {
             let id = subject.node();
             if subject.has(ENTRY) {
+                tracing::debug!(inode = untagged(id).0, path = %subject.path().escape_ascii(), "lost entry found");
                 self.losses.begin_refusal();
                 self.losses.add(untagged(id), subject.detail(), ENTRY | LOST_CHANGES | ENFORCED, &subject.path());
                 self.set_pending_error_of_entry(id, subject.detail());
@@ -121,6 +122,8 @@ impl Inodes {
             handle.record.mark(FLAGS, AT_LOSS, true);
         }
         let path = self.changes.path(id);
+        let lost = if loss_flags == LOST_LOCKS { "locks" } else { "changes" };
+        tracing::debug!(inode = untagged(id).0, path = %path.escape_ascii(), lost, "loss found");
         match self.inodes.get(&id).filter(|inode| !inode.has(STALE)) {
             // Every path leads through the root, including that of `lunfs clear`, so it cannot be a lost file.
             _ if id == FuseNodeId::ROOT => self.losses.add(id, hash(b""), ENTRY | loss_flags | ENFORCED, b"/"),
