@@ -7,6 +7,7 @@
 //! - `wrong_uses`: the message and exit status for each invalid use of mkfs, mount, umount and debug.
 
 mod control;
+mod decision_log;
 mod device_protection;
 mod diagnosis;
 mod inspection;
