@@ -94,6 +94,9 @@ impl Fs {
     ) -> OpFuture<'_, u32> {
         boxed(move || async move {
             let _changing = self.begin_write(ino, offset_bytes, data.len(), flags).await?;
+            if tracing::enabled!(tracing::Level::DEBUG) && self.may_ship(ino) {
+                tracing::debug!(inode = %ino, call = %"write", reason = "it goes through the page cache", "not shipped");
+            }
             let write = || ops::data::write_as(&self.volume, ino, (offset_bytes, &data), (flags, true), caller);
             Ok(self.run_change(write).await?.len)
         })

@@ -28,7 +28,7 @@ pub(super) struct Shipped<'a> {
 }
 
 impl Fs {
-    pub(super) fn may_ship(&self, ino: InodeNo) -> bool {
+    pub(in crate::fs) fn may_ship(&self, ino: InodeNo) -> bool {
         self.is_shared() && (self.volume.glocks.routes.is_known(ino) || inherited_call().is_some())
     }
 
