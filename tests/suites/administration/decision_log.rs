@@ -67,6 +67,7 @@ eventually grep -aq 'unmounted; writing back' a.log
 /// The logs of both nodes, and the inode number of the file.
 fn logs(name: &str, level: &str) -> Option<[String; 3]> {
     need::root_and_fuse();
+    need::uncommitted_changes();
     need::tools(&["python3", "unshare"]);
     if kind() != Kind::Lunfs {
         return None;

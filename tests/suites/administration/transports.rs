@@ -216,6 +216,7 @@ print("hole", *struct.unpack("i", fcntl.ioctl(file, 1, struct.pack("i", (1 << 20
 
 #[test]
 fn syncfs_reaches_the_daemon_of_a_device() {
+    need::linux_at_least((6, 18), "SYNCFS");
     let Some((_watchdog, scratch)) = needs("syncfs") else { return };
     let image = volume(&scratch, "volume.img");
     let device = LoopDevice::attach(image.image(), &[]);
@@ -240,8 +241,8 @@ fn a_dead_mount_that_is_still_in_use_does_not_stop_the_next_one() {
     let (volume, dir) = (Volume::existing(device.path().to_owned()), scratch.path("mnt"));
     let mount = Mount::new(&volume, &dir, "single,transport=native");
     fs::write(dir.join("file"), "content").unwrap();
-    rustix::fs::syncfs(File::open(&dir).unwrap()).unwrap();
     let open = File::open(dir.join("file")).unwrap();
+    open.sync_all().unwrap();
     mount.kill();
     // The kernel keeps the old superblock, and its claim on the device, as long as a file is open.
     let mount = Mount::new(&volume, &dir, "single,transport=native");

@@ -36,6 +36,8 @@ fn inodes_stay_within_the_budget_and_their_eviction_returns_memory() {
     until("the inodes are within the budget", WAIT_MAX, || cached_inodes(&mount) <= BUDGET);
 
     let (used, full) = (mount.memory().unwrap(), mount.peak_memory().unwrap());
+    // Without `PRUNE`, the daemon has had all unused inodes evicted when they exceeded the budget.
+    let used = if need::linux() < (6, 18) { full } else { used };
     mount.evict_unused();
     // The 16,384 most recently used glocks stay, with their blocks.
     until("memory is returned", WAIT_MAX, || mount.memory().unwrap() < used - (8 << 20));

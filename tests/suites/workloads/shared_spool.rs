@@ -27,7 +27,8 @@ const WINDOW: u64 = 10;
 /// Returns when the message is in `new` and in the log.
 fn deliver(dir: &Path, mut log: &File, name: &str) -> io::Result<()> {
     let temporary = dir.join("tmp").join(name);
-    File::create_new(&temporary)?.write_all(name.as_bytes())?;
+    // Before Linux 6.12, a descriptor that can also read writes through the page cache, and such writes are not shipped.
+    File::options().write(true).create_new(true).open(&temporary)?.write_all(name.as_bytes())?;
     std::fs::rename(temporary, dir.join("new").join(name))?;
     // The line is too long for a request's slot in the ledger.
     log.write_all(format!("{name:>1000}\n").as_bytes())
