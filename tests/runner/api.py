@@ -15,7 +15,7 @@ from api_listing import REQUIRED, UNNAMEABLE, Listing, list_api
 from api_syntax import Json
 
 # Oldest first.
-RELEASES = ["f1ef123", "678aa35", "d7090fa5", "56920390"]
+RELEASES = ["f1ef123", "678aa35", "d7090fa5", "56920390", "823cf860"]
 RUNNER = Path(__file__).resolve().parent
 # The first release has no listing; `tests/run baseline` compiles its examples.
 STORED = {commit: RUNNER.parent / "fixtures" / commit / "api.tsv" for commit in RELEASES[1:]}

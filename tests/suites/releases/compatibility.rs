@@ -168,6 +168,35 @@ fn a_reboot_confirmation_of_0_3_0_fences_its_node_and_listed_orphans_are_freed()
     assert_eq!(crashed, clean, "the orphans still occupy blocks");
 }
 
+#[test]
+fn the_scrub_record_of_0_4_0_survives_and_its_receipts_hide_no_later_change() {
+    needs();
+    expect_evictions();
+    let _watchdog = Watchdog::minutes("the stored state of 0.4.0", 5);
+    for (name, stored) in [("state-clean", 100), ("state-crashed", 200)] {
+        let scratch = Scratch::new(name);
+        let volume = Volume::existing(unpack("823cf860", &format!("{name}.img"), &scratch));
+        if name == "state-crashed" {
+            bash(r#""$1" evict "$2" one two --confirm-dead"#, [need::lunfs(), volume.image()]).ok();
+        }
+        let nodes = ["one", "two"].map(|node| Mount::foreground(&volume, &scratch.path(node), &format!("node={node}")));
+        let status = bash(r#""$1" status --json "$2""#, [need::lunfs(), nodes[0].dir()]).stdout;
+        let status: Value = serde_json::from_str(&status).unwrap();
+        let scrub = &status["volumes"][nodes[0].dir().to_str().unwrap()]["last_scrub"];
+        assert_eq!(json!([scrub["node"], scrub["bad_blocks"]]), json!(["two", 0]));
+
+        // Nodes that take turns with one small change each begin to ship.
+        for number in stored + 1..=300 {
+            let mut file = File::options().append(true).open(nodes[number % 2].path("numbers")).unwrap();
+            file.write_all(format!("{number}\n").as_bytes()).unwrap();
+        }
+        let expected = String::from_iter((1..=300).map(|number| format!("{number}\n")));
+        assert_eq!(std::fs::read_to_string(nodes[0].path("numbers")).unwrap(), expected);
+        nodes.into_iter().for_each(Mount::umount);
+        volume.assert_consistent();
+    }
+}
+
 /// Files and directories created on `writer` are the same on `reader`, also where `reader` has cached older contents.
 fn assert_files_are_coherent(writer: &Path, reader: &Path, name: &str) {
     std::fs::create_dir(writer.join(name)).unwrap();
