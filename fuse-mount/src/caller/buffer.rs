@@ -10,12 +10,28 @@ use std::os::unix::fs::FileExt;
 use rustix::fs::{AtFlags, CWD, StatxFlags};
 use serde::{Deserialize, Serialize};
 use support::proc;
+use zerocopy::FromBytes;
 
 use super::syscall::{Abi, IoForm, SyscallKind};
 use super::thread::system_call;
 
 /// `UIO_MAXIOV`.
 const VECTORS_MAX: u64 = 1024;
+const IOCB_CMD_PWRITE: u16 = 1;
+const IOCB_CMD_PWRITEV: u16 = 8;
+
+/// The start of the kernel's `struct iocb`.
+#[derive(FromBytes)]
+#[repr(C)]
+struct Iocb {
+    _identity: [u64; 2],
+    opcode: u16,
+    _priority: u16,
+    fd: u32,
+    buffer: u64,
+    len: u64,
+    offset: u64,
+}
 
 /// A READ or WRITE request of `thread` for `len` bytes at `offset` of the file `ino`. `fs` is the device number of the
 /// mount.
@@ -86,7 +102,7 @@ impl DataRequest {
 
     /// Copies the data of this WRITE from the buffer of the thread's write call.
     pub(crate) fn source(self) -> Option<Vec<u8>> {
-        let (buffers, position) = self.current_buffers(SyscallKind::Write)?;
+        let (buffers, position) = self.current_buffers(SyscallKind::Write).or_else(|| self.submitted_buffers())?;
         let memory = SharedMapping { addresses: 0..u64::MAX, ino: 0, offset: 0 };
         let parts = intersect(&buffers, self.offset.checked_sub(position)?, self.len, &[memory]);
         let parts: Option<Vec<_>> =
@@ -118,15 +134,45 @@ impl DataRequest {
             IoForm::Vectored => (true, false),
             IoForm::VectoredPositioned => (true, position != u64::MAX),
         };
-        let link = proc::path(self.thread, &format!("fd/{fd}"));
-        let file = rustix::fs::statx(CWD, link, AtFlags::STATX_DONT_SYNC, StatxFlags::INO).ok()?;
-        if ((file.stx_dev_major, file.stx_dev_minor), file.stx_ino) != (self.fs, self.ino) {
+        if !self.is_this_file(fd) {
             return None;
         }
         let info = || proc::text(self.thread, &format!("fdinfo/{fd}")).ok();
         let file_position = || info()?.strip_prefix("pos:")?.lines().next()?.trim().parse().ok();
         let buffers = if is_vector { self.vectors(address, count, word_bytes)? } else { vec![span(address, count)] };
         Some((buffers, if has_position { position } else { file_position()? }))
+    }
+
+    /// As `current_buffers`, for a write through the page cache, which io_submit(2) executes before it returns. `None`
+    /// also if several of the call's requests cover this WRITE.
+    fn submitted_buffers(&self) -> Option<(Vec<Range<u64>>, u64)> {
+        let syscall = system_call(self.thread)?;
+        let [_, count, list] = *syscall.registers.first_chunk()?;
+        if !syscall.user_number()?.is(SyscallKind::IoSubmit, Abi::Native) || count > VECTORS_MAX {
+            return None;
+        }
+        let mut found = Vec::new();
+        for address in self.read_memory(list, count * 8)?.as_chunks().0 {
+            let Iocb { opcode, fd, buffer, len, offset, .. } =
+                Iocb::read_from_bytes(&self.read_memory(u64::from_ne_bytes(*address), size_of::<Iocb>() as u64)?)
+                    .ok()?;
+            let buffers = match opcode {
+                IOCB_CMD_PWRITE => vec![span(buffer, len)],
+                IOCB_CMD_PWRITEV => self.vectors(buffer, len, 8)?,
+                _ => continue,
+            };
+            let end = buffers.iter().fold(offset, |end, buffer| end.saturating_add(buffer.end - buffer.start));
+            if (offset..end).contains(&self.offset) && self.is_this_file(fd.into()) {
+                found.push((buffers, offset));
+            }
+        }
+        if found.len() == 1 { found.pop() } else { None }
+    }
+
+    fn is_this_file(&self, fd: u64) -> bool {
+        let link = proc::path(self.thread, &format!("fd/{fd}"));
+        rustix::fs::statx(CWD, link, AtFlags::STATX_DONT_SYNC, StatxFlags::INO)
+            .is_ok_and(|file| ((file.stx_dev_major, file.stx_dev_minor), file.stx_ino) == (self.fs, self.ino))
     }
 
     /// Reads an array of `struct iovec`.

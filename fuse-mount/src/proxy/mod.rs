@@ -26,7 +26,8 @@ use rustix::fs::{Mode, OFlags};
 use rustix::process::{Pid, Signal};
 use support::proc;
 
-use socket::{MESSAGE_MAX_BYTES, MessageSocket};
+pub(crate) use socket::MESSAGE_MAX_BYTES;
+use socket::MessageSocket;
 
 /// The first command-line argument of a proxy. An optional second one is the number of the connection to watch.
 pub const ARGUMENT: &str = "--proxy";

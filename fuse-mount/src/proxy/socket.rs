@@ -8,7 +8,7 @@ use std::os::unix::net::UnixStream;
 use std::time::Duration;
 
 /// More than a notification with the longest name.
-pub(super) const MESSAGE_MAX_BYTES: usize = 8192;
+pub(crate) const MESSAGE_MAX_BYTES: usize = 8192;
 
 /// A control message with one descriptor, padded as `CMSG_SPACE` does.
 #[repr(C)]

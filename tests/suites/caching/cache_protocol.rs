@@ -10,11 +10,12 @@ use std::time::Duration;
 
 use lunfs_tests::coherence::counter::{Change, Sides, check_counter};
 use lunfs_tests::command::until;
+use lunfs_tests::mapping::Mapping;
 use lunfs_tests::mount::Mount;
 use lunfs_tests::mounts::Mounts;
-use lunfs_tests::need;
 use lunfs_tests::rng::seed;
 use lunfs_tests::watchdog::Watchdog;
+use lunfs_tests::{aio, need};
 use rustix::fs::{Mode, OFlags};
 
 /// A stale entry may expire before a scenario reads it, so detecting a mutant on a real mount is a search. Only the
@@ -213,6 +214,27 @@ fn msync_makes_the_new_mtime_durable() {
 fn a_file_with_a_blocked_writer_stays_readable_on_a_frozen_volume() {
     assert_needed("frozen", "", &[]);
     assert_needed("frozen", OLD_KERNEL, &[]);
+}
+
+/// With that switch, the daemon refuses the zeroes of each write whose buffer it cannot read.
+#[test]
+fn the_zeroes_of_a_write_and_of_aio_are_checked_in_the_writers_buffer() {
+    need::linux_at_least((5, 14), "shared mappings");
+    let _watchdog = Watchdog::minutes("the writer's buffer", 5);
+    let Some(nodes) = nodes_with(&format!("{OLD_KERNEL},KeepZeroings")) else { return };
+    let data = [vec![255; 3900], vec![0; 96]].concat();
+    for name in ["pwrite", "aio"] {
+        let file = File::create_new(nodes.dir(0).join(name)).unwrap();
+        file.write_all_at(&[1; 100], 0).unwrap();
+        Mapping::shared(&file, 100).write(0, &[2]);
+        let written = match name {
+            "aio" => aio::write(&file, &[(100, &data)], || ()).remove(0),
+            _ => file.write_at(&data, 100),
+        };
+        assert_eq!(written.unwrap(), data.len(), "{name}");
+        assert_eq!(std::fs::read(nodes.dir(1).join(name)).unwrap()[100..], data, "{name}");
+    }
+    nodes.end();
 }
 
 #[test]

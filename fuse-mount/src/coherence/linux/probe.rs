@@ -31,6 +31,8 @@ const RUNNING_MAX: usize = 256;
 const LOOKUP_MAX: Duration = Duration::from_secs(2);
 /// The interval at which the thread of a forced lookup is inspected.
 const LOOKUP_POLL: Duration = Duration::from_millis(5);
+/// How much of a writer's buffer one message of the proxy carries. JSON takes up to four bytes for each.
+const SOURCE_PIECE_BYTES: usize = (proxy::MESSAGE_MAX_BYTES - 64) / 4;
 /// The type of a FUSE file handle without a parent.
 const FILEID_INO64_GEN: i32 = 0x81;
 
@@ -190,7 +192,16 @@ pub(super) fn find_buffer(read: DataRequest) -> Vec<Destination> {
 
 /// Has the proxy copy the data of a WRITE from the caller's buffer. Blocks.
 pub(super) fn copy_buffer(write: DataRequest) -> Option<Vec<u8>> {
-    call_proxy(&ProbeRequest::Source(write), |_, _| {}).ok()?
+    let mut data = Vec::new();
+    for done in (0..write.len).step_by(SOURCE_PIECE_BYTES) {
+        let piece = DataRequest {
+            offset: write.offset + done,
+            len: (write.len - done).min(SOURCE_PIECE_BYTES as u64),
+            ..write
+        };
+        data.extend(call_proxy::<Option<Vec<u8>>>(&ProbeRequest::Source(piece), |_, _| {}).ok()??);
+    }
+    Some(data)
 }
 
 /// The proxy's side of a probe, on a thread with its own working directory. Holds no reference to the mount on return.
