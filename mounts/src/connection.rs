@@ -22,7 +22,10 @@ pub const fn with_number(number: u32) -> FsId {
     FsId { major: number >> MINOR_BITS, minor: number & ((1 << MINOR_BITS) - 1) }
 }
 
-fn path(fs: FsId) -> PathBuf {
+/// The connection's directory in fusectl.
+#[doc(hidden)]
+#[must_use]
+pub fn path(fs: FsId) -> PathBuf {
     Path::new(CONNECTIONS).join(number(fs).to_string())
 }
 
