@@ -181,6 +181,46 @@ fn request_cancelled_while_master_leaves_may_be_granted() {
 }
 
 #[test]
+fn late_reply_to_a_cancelled_range_request_does_not_reach_another_resource() {
+    let mut net = Net::new();
+    let members = [0, 1, 2].map(|slot| NodeId { slot, generation: 1 });
+    // A resource whose directory node is `before`, and `after` once node 0 has left.
+    let placed = |before: usize, after: usize| {
+        let is_placed = |name: &ResourceName| {
+            let directory_node = |nodes: &[NodeId]| directory_node_of(bucket_of(*name), nodes.iter().copied());
+            directory_node(&members) == Some(members[before]) && directory_node(&members[1..]) == Some(members[after])
+        };
+        (0..).map(|number| ResourceName { class: Class(3), number, generation: 1 }).find(is_placed).unwrap()
+    };
+    let name = placed(0, 1);
+    // Node 0 is the master. Node 1 cancels a request, and the reply is delayed.
+    for node in 0..3 {
+        net.request(node, 1, name, Mode::Null, false);
+    }
+    net.run(None);
+    let (wish, range, manner) = (RangeId(1), ByteRange::WHOLE, RangeFlags::Wait);
+    net.input(1, Input::Range(RangeInput::Lock { wish, name, owner: 1, process: 7, range, exclusive: true, manner }));
+    net.input(1, Input::Range(RangeInput::Cancel { wish }));
+    net.run(Some((0, 1)));
+    // Node 0 leaves, and node 2's report makes node 1 rebuild the resource. Both unlock it; node 1 requests another.
+    net.input(0, Input::Unlock { lock: LockId(1), value: None });
+    let leaving = vec![members[0]];
+    let record = EpochRecord { epoch: Epoch(2), members: members.to_vec(), leaving, ..EpochRecord::default() };
+    for node in 0..3 {
+        net.input(node, Input::Epoch(record.clone()));
+    }
+    net.run(Some((0, 1)));
+    for node in [1, 2] {
+        net.input(node, Input::Unlock { lock: LockId(1), value: None });
+    }
+    net.run(Some((0, 1)));
+    assert_eq!(net.spaces[1].counts().resources, 0);
+    net.request(1, 2, placed(2, 2), Mode::Null, false);
+    net.deliver_one(0, 1);
+    assert_eq!(net.run(None), [(1, Output::Granted { lock: LockId(2), mode: Mode::Null, value: None })]);
+}
+
+#[test]
 fn leaving_master_tolerates_duplicate_conversion() {
     let mut net = Net::new();
     let members = [0, 1].map(|slot| NodeId { slot, generation: 1 });

@@ -413,7 +413,7 @@ impl Lockspace {
             self.drop_backup(resource.name);
         }
         self.victims.drop_retained_locks(index);
-        self.ranges.tables.remove(&index);
+        self.ranges.remove_table(index, self.me);
         self.unregistered.remove(&resource.name);
         // Peers may still report locks on the resource, so the rebuild needs its LVB.
         if let Some(value) =

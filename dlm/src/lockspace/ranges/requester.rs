@@ -138,6 +138,15 @@ impl RangeLockState {
     pub(crate) fn table(&mut self, index: ArenaIndex) -> &mut RangeTable {
         self.tables.entry(index).or_default()
     }
+
+    /// Drops the table of a resource, with the cancelled requests of this node that still await a reply. Another
+    /// resource can get the same index before that reply arrives.
+    pub(crate) fn remove_table(&mut self, index: ArenaIndex, me: NodeId) {
+        let Some(table) = self.tables.remove(&index) else { return };
+        for request in table.requests().filter(|request| request.lock.owner.node == me) {
+            self.pending.remove(request.id);
+        }
+    }
 }
 
 impl Lockspace {
@@ -260,8 +269,7 @@ impl Lockspace {
     pub(crate) fn on_range_answered(&mut self, from: NodeId, id: RangeId, answer: RangeAnswer, round: u64) {
         // If the request is not pending, this node has unlocked the resource meanwhile.
         let Some(index) = self.ranges.pending.get(id) else { return };
-        // A cancelled request can outlast a resource that this node has unlocked during its rebuild.
-        let Some(resource) = self.table.resource_if_present(index) else { return };
+        let Some(resource) = self.table.resource(index) else { return };
         // A leaving master may have sent the reply before it entered the epoch that replaces it.
         let is_master = match resource.master {
             Master::Member(slot) => slot == from.slot,
@@ -344,7 +352,7 @@ impl Lockspace {
         let Some(index) = self.ranges.pending.get(id) else { return };
         let me = self.me;
         let is_master = self.masters(index);
-        let Some(resource) = self.table.resource_if_present(index) else { return };
+        let Some(resource) = self.table.resource(index) else { return };
         let name = resource.name;
         let is_sent = matches!(resource.master, Master::Member(_));
         let table = self.ranges.table(index);
@@ -394,9 +402,6 @@ impl Lockspace {
         for owner in owners {
             self.send_range_release(index, owner, ByteRange::WHOLE, false);
         }
-        let table = self.ranges.tables.remove(&index).unwrap_or_default();
-        for request in table.requests().filter(|request| request.lock.owner.node == me) {
-            self.ranges.pending.remove(request.id);
-        }
+        self.ranges.remove_table(index, me);
     }
 }
