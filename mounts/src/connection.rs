@@ -1,7 +1,10 @@
 //! Inspects and aborts FUSE connections through /sys/fs/fuse/connections.
 
 use std::io;
+use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
+
+use rustix::fs::{Mode, OFlags};
 
 use super::mountinfo::FsId;
 
@@ -22,11 +25,48 @@ pub const fn with_number(number: u32) -> FsId {
     FsId { major: number >> MINOR_BITS, minor: number & ((1 << MINOR_BITS) - 1) }
 }
 
-/// The connection's directory in fusectl.
-#[doc(hidden)]
-#[must_use]
-pub fn path(fs: FsId) -> PathBuf {
+fn path(fs: FsId) -> PathBuf {
     Path::new(CONNECTIONS).join(number(fs).to_string())
+}
+
+/// One connection, for use across an unmount. A mount of type `fuse` has an anonymous device number, which another
+/// mount can take as soon as this one has ended, so the number alone does not identify it then.
+#[derive(Debug)]
+#[doc(hidden)]
+pub struct Connection {
+    fs: FsId,
+    /// Its directory in fusectl.
+    directory: OwnedFd,
+}
+
+impl Connection {
+    /// The connection of `fs`, which must still be mounted. Mounts fusectl if necessary.
+    ///
+    /// # Errors
+    /// As [`make_visible`].
+    pub fn open(fs: FsId) -> io::Result<Self> {
+        make_visible(fs)?;
+        Ok(Self { fs, directory: rustix::fs::open(path(fs), OFlags::PATH | OFlags::CLOEXEC, Mode::empty())? })
+    }
+
+    /// Whether the kernel still has this filesystem mounted somewhere.
+    #[must_use]
+    pub fn is_alive(&self) -> bool {
+        match (rustix::fs::fstat(&self.directory), rustix::fs::stat(path(self.fs))) {
+            (Ok(own), Ok(named)) => own.st_ino == named.st_ino,
+            _ => false,
+        }
+    }
+
+    /// As [`abort`].
+    ///
+    /// # Errors
+    /// The connection is gone.
+    pub fn abort(&self) -> io::Result<()> {
+        let file = rustix::fs::openat(&self.directory, "abort", OFlags::WRONLY | OFlags::CLOEXEC, Mode::empty())?;
+        rustix::io::write(file, b"1")?;
+        Ok(())
+    }
 }
 
 /// Whether the kernel still has this filesystem mounted somewhere. `None` if that cannot be seen here.

@@ -33,7 +33,7 @@ PACKAGES = {
 }
 # Large, and needed only by the tests whose names start with that pattern.
 TEST_PACKAGES = {
-    "csi_driver": {"strace": "strace"},
+    "csi_driver|endings": {"strace": "strace"},
     "fence_command.*real_agents": {"fence_pve": "fence-agents"},
     "incidents": {
         "/usr/include/fuse3/fuse_lowlevel.h": "libfuse3-dev",

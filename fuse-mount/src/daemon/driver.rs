@@ -350,8 +350,9 @@ async fn unmount(fs: FsId, cache: Arc<KernelCache>, has_lease: bool) {
 
 /// Detaches the mount and aborts the FUSE connection, even if programs use it.
 fn detach_now(fs: FsId) {
+    let connection = connection::Connection::open(fs);
     MountCall::Detach.run_on(fs).ok();
-    if let Err(error) = connection::abort(fs) {
+    if let Err(error) = connection.and_then(|connection| connection.abort()) {
         tracing::debug!(%error, "no FUSE connection to abort");
     }
 }

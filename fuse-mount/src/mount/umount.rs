@@ -8,9 +8,9 @@ use rustix::mount::UnmountFlags;
 
 use super::drain;
 use crate::error::MountError;
-use crate::system::mountinfo::{self, FsId};
+use crate::system::connection::Connection;
 use crate::system::registry::{Registered, StandbyMarker, State};
-use crate::system::{connection, syscall, target};
+use crate::system::{mountinfo, syscall, target};
 
 /// How to unmount.
 #[derive(Debug, Clone, Copy, Default)]
@@ -56,7 +56,7 @@ pub fn umount(path: &Path, options: UmountOptions) -> Result<Unmounted, MountErr
     // Read before the unmount, after which the daemon and its record may be gone.
     let daemon = Registered::of(mount.fs);
     let has_lost = StandbyMarker::shows_loss(mount.fs);
-    let connection = connection_identity(mount.fs);
+    let connection = Connection::open(mount.fs);
     let is_urgent = options.lazy || options.force;
     let is_drained = daemon.as_ref().is_some_and(|daemon| drain::drain(&daemon.record, &mount.point, is_urgent));
     let mut flags = UnmountFlags::empty();
@@ -77,7 +77,12 @@ pub fn umount(path: &Path, options: UmountOptions) -> Result<Unmounted, MountErr
     if options.lazy {
         return Ok(Unmounted::Detached);
     }
-    if is_mounted(mount.fs) && connection_identity(mount.fs) == connection {
+    let has_other_mount = match connection {
+        Ok(connection) => connection.is_alive(),
+        // Without fusectl, the mount tables of all processes show it.
+        Err(_) => mountinfo::is_in_any_namespace(mount.fs),
+    };
+    if has_other_mount {
         return Ok(Unmounted::Elsewhere);
     }
     if let Some(daemon) = daemon {
@@ -88,18 +93,6 @@ pub fn umount(path: &Path, options: UmountOptions) -> Result<Unmounted, MountErr
         return Err(MountError::NotClean { device: mount.source, problem });
     }
     Ok(Unmounted::Ended)
-}
-
-/// Whether the filesystem has another mount, possibly in another mount namespace. The kernel's list of FUSE connections
-/// shows that; if fusectl is not mounted, the mount tables of all processes do.
-fn is_mounted(fs: FsId) -> bool {
-    connection::is_alive(fs).unwrap_or_else(|| mountinfo::is_in_any_namespace(fs))
-}
-
-/// The inode number of the connection's directory in fusectl. A mount of type `fuse` has an anonymous device number,
-/// which another mount can take as soon as this one has ended.
-fn connection_identity(fs: FsId) -> Option<u64> {
-    rustix::fs::stat(connection::path(fs)).ok().map(|stat| stat.st_ino)
 }
 
 fn await_daemon_exit(daemon: Registered) -> Result<(), MountError> {

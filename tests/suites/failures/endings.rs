@@ -144,10 +144,11 @@ fn a_device_that_fails_makes_the_node_withdraw() {
     volume.assert_clean();
 }
 
-/// The script sends FS_IOC_SHUTDOWN, as `xfs_io -x -c shutdown` does.
+/// Sends FS_IOC_SHUTDOWN, as `xfs_io -x -c shutdown` does.
+const SHUT_DOWN: &str = "import fcntl, os, sys; fcntl.ioctl(os.open(sys.argv[1], os.O_RDONLY), 0x8004587d, bytes(4))";
+
 #[test]
 fn the_shutdown_ioctl_withdraws_and_keeps_earlier_changes() {
-    const SCRIPT: &str = "import fcntl, os, sys; fcntl.ioctl(os.open(sys.argv[1], os.O_RDONLY), 0x8004587d, bytes(4))";
     need::root_and_fuse();
     need::tools(&["python3", "setpriv"]);
     let _watchdog = Watchdog::minutes("shutting down", 5);
@@ -155,7 +156,7 @@ fn the_shutdown_ioctl_withdraws_and_keeps_earlier_changes() {
     let volume = Volume::make(scratch.path("volume.img"), "64M", &["-j", "1", "-J", "8M"]);
     let mount = Mount::foreground(&volume, &scratch.path("mnt"), "single,commit=3600");
     fs::write(mount.path("file"), "text").unwrap();
-    let shut_down = ["python3".as_ref(), "-c".as_ref(), SCRIPT.as_ref(), mount.dir().as_os_str()];
+    let shut_down = ["python3".as_ref(), "-c".as_ref(), SHUT_DOWN.as_ref(), mount.dir().as_os_str()];
     let user = ["--reuid=1000".as_ref(), "--clear-groups".as_ref()];
     assert!(run("setpriv", user.into_iter().chain(shut_down)).status != 0, "only root may");
     run("python3", shut_down.into_iter().skip(1)).ok();
@@ -167,6 +168,38 @@ fn the_shutdown_ioctl_withdraws_and_keeps_earlier_changes() {
     assert_eq!(fs::read(mount.path("file")).unwrap(), b"text");
     mount.umount();
     volume.assert_clean();
+}
+
+/// strace stops the umount helper after umount(2), until another FUSE mount has the device number of the volume.
+#[test]
+fn umount_reports_a_failed_daemon_although_another_mount_has_taken_its_device_number() {
+    const SCRIPT: &str = r#"
+        set -eu; helper=$1 dir=$2 others=$3
+        number=$(mountpoint -d "$dir" | cut -d: -f2); connection=/sys/fs/fuse/connections/$number
+        strace -f -o "$others.trace" -e trace=umount2 -e inject=umount2:signal=STOP "$helper" "$dir" & tracer=$!
+        until grep -qs 'stopped by SIGSTOP' "$others.trace"; do sleep 0.01; done
+        # The kernel assigns the lowest free number. A test that runs beside this one may hold it for a while.
+        until [ -e "$connection" ]; do
+            mkdir -p "$others"; other=$(mktemp -d -p "$others"); exec {fuse}<>/dev/fuse
+            mount -ic -t fuse -o "fd=$fuse,rootmode=40000,user_id=0,group_id=0" other "$other"; exec {fuse}>&-
+            taken=$(grep " $other " /proc/self/mountinfo | cut -d' ' -f3 | cut -d: -f2)
+            [ "$taken" -le "$number" ] || { umount -ic "$other"; sleep 0.05; }
+        done
+        kill -CONT "$(pgrep -P $tracer)"
+        status=0; wait $tracer || status=$?
+        cut -d' ' -f2 /proc/self/mounts | grep "^$others/" | xargs -r umount -ic
+        exit $status"#;
+    need::root_and_fuse();
+    need::tools(&["mount", "mountpoint", "pgrep", "python3", "strace", "umount"]);
+    let _watchdog = Watchdog::minutes("a reused device number", 5);
+    let scratch = Scratch::new("reused");
+    let volume = Volume::make(scratch.path("volume.img"), "64M", &["-j", "1", "-J", "8M"]);
+    // This transport has no `fuseblk`, so its mount has an anonymous device number on every kernel.
+    let mount = Mount::foreground(&volume, &scratch.path("mnt"), "single,transport=fuser");
+    run("python3", ["-c".as_ref(), SHUT_DOWN.as_ref(), mount.dir().as_os_str()]).ok();
+    let outcome = bash(SCRIPT, [binary_named("umount.lunfs"), mount.dir().to_owned(), scratch.path("others")]);
+    assert!(outcome.status_is(&[32]).stderr.contains("shut down by an administrator"));
+    assert_ne!(mount.wait_for_end().0, Some(0));
 }
 
 #[test]
