@@ -83,6 +83,8 @@ mutant::declare! {
         TrustUnsettledZeroes,
         /// The inode lock settles no zeroing, so later writes of zeroes fail.
         KeepZeroings,
+        /// A refused write drops the record of a smaller size that a thread has yet to apply.
+        ForgetShrinkers,
         /// A page that was read between two writers does not count as up to date.
         LoseInheritedPage,
         /// The last page stays cached during a write-through that extends it.

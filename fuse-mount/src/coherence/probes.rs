@@ -21,6 +21,16 @@ impl KernelCache {
         self.probes.lock().iter().filter_map(Weak::upgrade).find(is_requester).filter(|_| requester::thread() != 0)
     }
 
+    /// Whether `shrinker` is a probe that is still in its system calls.
+    pub(super) fn runs_probe(&self, shrinker: Shrinker) -> bool {
+        let is_running = |probe: &MountProbe| probe.thread.load(Ordering::SeqCst) != 0;
+        self.probes
+            .lock()
+            .iter()
+            .filter_map(Weak::upgrade)
+            .any(|it| Shrinker::of_probe(&it) == shrinker && is_running(&it))
+    }
+
     pub(super) fn serves_probe(&self) -> bool {
         self.running_probe().is_some()
     }

@@ -1,7 +1,7 @@
 //! Gives handlers the context of the running request: its thread, its intent, and its credentials if the kernel has
 //! omitted them.
 
-use std::cell::Cell;
+use std::cell::RefCell;
 
 use fs_core::attr::Caller;
 use support::proc::Status;
@@ -64,17 +64,17 @@ impl Intent {
 }
 
 tokio::task_local! {
-    static REQUESTER: (u32, Intent, Cell<Option<Box<dyn Send>>>);
+    static REQUESTER: (u32, Intent, RefCell<Vec<Box<dyn Send>>>);
 }
 
 /// Serves `request` on behalf of `thread`.
 pub(crate) fn scope<F: Future>(thread: u32, intent: Intent, request: F) -> impl Future<Output = F::Output> {
-    REQUESTER.scope((thread, intent, Cell::new(None)), request)
+    REQUESTER.scope((thread, intent, RefCell::default()), request)
 }
 
 /// Drops `guard` after the reply to the running request has been sent.
 pub(crate) fn keep_until_reply(guard: Box<dyn Send>) {
-    REQUESTER.try_with(|(.., kept)| kept.set(Some(guard))).ok();
+    REQUESTER.try_with(|(.., kept)| kept.borrow_mut().push(guard)).ok();
 }
 
 /// The intent of the running request. Only the native transport provides it.

@@ -84,6 +84,7 @@ fn scripted_races_detect_their_mutant_on_each_affected_kernel() {
         (Script::SplicedZeroes, "CacheReadWrite,KeepZeroings", None),
         (Script::SpliceBesideTruncation, "CacheReadWrite,TrustUnsettledZeroes", None),
         (Script::SpliceBesideWriteback, "CacheReadWrite,TrustUnsettledZeroes", None),
+        (Script::RepeatedSplice, "CacheReadWrite,ForgetShrinkers", None),
         (Script::FaultBesideResize, "FailReadBesideResize", None),
         (Script::Blackout, "IgnoreBlockedPages", None),
     ] {
@@ -105,7 +106,7 @@ fn cached_read_write_descriptors_lose_no_data_on_current_kernels() {
         assert_eq!(broken, Err("the rule is broken".into()));
     }
     let splices = [Script::SplicedZeroes, Script::SpliceBesideTruncation, Script::SpliceBesideWriteback];
-    for script in splices.into_iter().chain([Script::ExtensionOfInheritedPage]) {
+    for script in splices.into_iter().chain([Script::RepeatedSplice, Script::ExtensionOfInheritedPage]) {
         assert_eq!(check_script(script, Generation::Current, "CacheReadWrite"), Ok(()), "{script:?}");
     }
     let is_suitable = |seed: &u64| {

@@ -31,7 +31,7 @@ const SETTLED_AFTER: Duration = Duration::from_millis(40);
 
 /// The observations of an applier that may not be done.
 #[derive(Debug, Default)]
-struct Observations {
+pub(in super::super) struct Observations {
     first_cpu_time: Option<Duration>,
     blocked: Option<Blocked>,
     has_shown_channel: bool,
@@ -50,7 +50,13 @@ struct Blocked {
 impl Observations {
     /// Returns whether the thread is done. `causes` are the requests for which it may be waiting now. `is_quiet`: no
     /// applier is runnable.
-    fn note(&mut self, state: ThreadState, causes: &[u64], is_quiet: bool, now: CacheTime) -> bool {
+    pub(in super::super) fn note(
+        &mut self,
+        state: ThreadState,
+        causes: &[u64],
+        is_quiet: bool,
+        now: CacheTime,
+    ) -> bool {
         match state {
             ThreadState::Idle => true,
             ThreadState::Runnable { cpu_time } => cpu_time >= *self.first_cpu_time.get_or_insert(cpu_time) + BUSY,

@@ -34,5 +34,6 @@ mod state;
 #[cfg(test)]
 mod tests;
 
+pub(super) use appliers::Observations;
 pub(super) use renames::LookupDecision;
 pub(super) use state::{DentryKey, DentryState, InodeDentries, Relocations};

@@ -209,7 +209,7 @@ impl KernelCache {
             file.writers = file.writers.saturating_sub(usize::from(is_writer));
             file.mappers = file.mappers.saturating_sub(usize::from(can_map));
             if file.mappers == 0 {
-                file.zeroings.remove(&ALL);
+                file.zeroings.clear();
             }
         });
         if table.with_file(node, |file, _| file.mappers == 0) {

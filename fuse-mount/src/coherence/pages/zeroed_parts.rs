@@ -2,9 +2,11 @@
 //! `zeroed_writes` describes. A state machine without I/O.
 
 use std::ops::Range;
+use std::sync::Arc;
 
 use super::ranges::{RangeSuperset, overlap};
 use crate::coherence::kernel::Shrinker;
+use crate::kernel::requester;
 
 /// Further parts are merged into one, whose shrinker is unknown.
 const SHRINKING_MAX: usize = 64;
@@ -17,6 +19,9 @@ pub(super) struct Zeroings {
     pub(super) shrunk: RangeSuperset,
     /// To be zeroed by shrinkers that may not have applied their replies yet.
     pub(super) shrinking: Vec<(Shrinker, Range<u64>)>,
+    /// The number of replies to shrinkers. Each holds a clone of `unsent` until it has been sent.
+    replies: u64,
+    unsent: Arc<()>,
     /// Advances when `written_back` or `shrunk` grows.
     pub(super) version: u64,
     /// The running requests that hold the inode lock, and the probes that wait for it.
@@ -30,6 +35,8 @@ impl Zeroings {
     }
 
     pub(super) fn note_shrinking(&mut self, part: Range<u64>, shrinker: Shrinker) {
+        self.replies += 1;
+        requester::keep_until_reply(Box::new(Arc::clone(&self.unsent)));
         let entry = (shrinker, part);
         if self.shrinking.contains(&entry) {
             return;
@@ -39,6 +46,17 @@ impl Zeroings {
         }
         let all = self.shrinking.drain(..).fold(entry.1, |all, (_, it)| all.start.min(it.start)..all.end.max(it.end));
         self.shrinking.push((Shrinker::UNKNOWN, all));
+    }
+
+    /// The number of replies to shrinkers, if all of them have been sent.
+    pub(super) fn sent_replies(&self) -> Option<u64> {
+        (Arc::strong_count(&self.unsent) == 1).then_some(self.replies)
+    }
+
+    /// The known shrinkers that may still zero a part of `range`.
+    pub(super) fn shrinkers(&self, range: &Range<u64>) -> Vec<Shrinker> {
+        let overlapping = self.shrinking.iter().filter(|(_, part)| overlap(part, range));
+        overlapping.map(|(shrinker, _)| *shrinker).filter(|shrinker| *shrinker != Shrinker::UNKNOWN).collect()
     }
 
     /// Records that `shrinker` has applied every reply that can lower `i_size`.
@@ -62,11 +80,18 @@ impl Zeroings {
         self.shrunk.within(range).chain(shrinking.filter(|part| !part.is_empty())).collect()
     }
 
-    /// Drops the parts that overlap `range`, after the write that they may have hit has failed or no writer is left.
-    pub(super) fn remove(&mut self, range: &Range<u64>) {
+    /// Drops the parts that overlap `range`, after the write that they may have hit has failed. A known shrinker keeps
+    /// its part until it has ended, because it can still hit the next write.
+    pub(super) fn note_refusal(&mut self, range: &Range<u64>) {
         self.written_back.remove(range);
         self.shrunk.remove(range);
-        self.shrinking.retain(|(_, part)| !overlap(part, range));
+        let is_kept = |shrinker| shrinker != Shrinker::UNKNOWN && !mutant!(ForgetShrinkers);
+        self.shrinking.retain(|(shrinker, part)| is_kept(*shrinker) || !overlap(part, range));
+    }
+
+    /// Drops all parts, when no writer is left.
+    pub(super) fn clear(&mut self) {
+        (self.written_back, self.shrunk, self.shrinking) = Default::default();
     }
 }
 
@@ -99,8 +124,8 @@ mod tests {
         zeroings.settle(zeroings.version);
         assert_eq!(zeroings.of_sizes(&ALL).pop(), Some(5..10));
         assert!(zeroings.of_sizes(&(10..20)).is_empty());
-        zeroings.remove(&(5..6));
-        assert!(zeroings.of_sizes(&ALL).is_empty());
+        zeroings.note_refusal(&(5..6));
+        assert_eq!(zeroings.shrinkers(&ALL), [Shrinker::Thread(1)]);
     }
 
     #[test]
@@ -112,6 +137,8 @@ mod tests {
             threads.for_each(|thread| zeroings.end_shrinker(Shrinker::Thread(thread)));
             zeroings.settle(zeroings.version);
             assert!(!zeroings.of_sizes(&ALL).is_empty());
+            zeroings.note_refusal(&(5..6));
+            assert!(zeroings.of_sizes(&ALL).is_empty());
         }
     }
 }

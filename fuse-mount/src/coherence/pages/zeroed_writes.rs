@@ -11,6 +11,7 @@
 //!
 //! The daemon learns of a writeback only from its request. It assumes that this follows the zeroing within 2 ms.
 
+use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -21,6 +22,7 @@ use super::ranges::pages_of;
 use super::zeroed_parts::Zeroings;
 use crate::coherence::Coherence;
 use crate::coherence::cache::{KernelCache, POLL};
+use crate::coherence::dentries::Observations;
 use crate::coherence::kernel::{Action, MountProbe, Shrinker, ThreadState};
 use crate::kernel::{Errno, FuseNodeId, requester};
 
@@ -247,7 +249,34 @@ impl KernelCache {
             return Ok(());
         }
         tracing::warn!(inode = node.0, "a truncation or a writeback may have zeroed a write; it fails with EINTR");
-        self.with_file(node, |file| file.zeroings.remove(&range));
+        self.clock.timeout(SETTLE_MAX, self.await_shrinkers(node, &range)).await;
+        self.with_file(node, |file| file.zeroings.note_refusal(&range));
         Err(Errno::INTR)
+    }
+
+    /// Waits for the shrinkers that may still zero `range`, so that the repetition of a refused write can succeed.
+    /// Gives up if a reply is unsent, because its request may be waiting for this write.
+    async fn await_shrinkers(&self, node: FuseNodeId, range: &Range<u64>) {
+        let sent_replies = || self.with_file(node, |file| file.zeroings.sent_replies());
+        let (Some(kernel), Some(replies)) = (self.kernel(), sent_replies()) else { return };
+        let mut observations: BTreeMap<u32, Observations> = BTreeMap::new();
+        while let Some(shrinker) = self.with_file(node, |file| file.zeroings.shrinkers(range).pop()) {
+            let has_ended = match shrinker {
+                Shrinker::Probe(_) => !self.runs_probe(shrinker),
+                Shrinker::Thread(thread) => {
+                    let Some(state) = kernel.thread_states(vec![thread]).await.pop() else { return };
+                    observations.entry(thread).or_default().note(state, &[], true, self.now())
+                }
+            };
+            // A thread also sleeps while it waits for a further reply.
+            if sent_replies() != Some(replies) {
+                return;
+            }
+            if has_ended {
+                self.end_shrinker(node, shrinker);
+            } else {
+                self.clock.sleep(POLL).await;
+            }
+        }
     }
 }

@@ -111,6 +111,9 @@ pub enum Script {
     SpliceBesideTruncation,
     /// The same beside a writeback of the last page.
     SpliceBesideWriteback,
+    /// A refused splice keeps its data when it is repeated, although the thread that has learnt of the truncation
+    /// zeroes the page only then.
+    RepeatedSplice,
 }
 
 impl Script {
@@ -158,6 +161,7 @@ impl Script {
         Self::SplicedZeroes,
         Self::SpliceBesideTruncation,
         Self::SpliceBesideWriteback,
+        Self::RepeatedSplice,
     ];
 }
 
@@ -427,6 +431,28 @@ async fn play(script: Script, sim: &Arc<Simulation>, setup: &Setup) -> Result<bo
             let (writer, data) = (local.delayed(100 * MS, 0).splicing(), layout::pattern(7, PAGE_BYTES));
             let (written, _) = tokio::join!(writer.write(&open, 0, &data), after(sim, 20, local.stat(&file)));
             Ok(written == Err(Errno::INTR) || peer.read(&remote, 0..PAGE_BYTES).await? == data)
+        }
+        Script::RepeatedSplice => {
+            let (open, remote) = (local.open(&[b"f0"], O_RDWR).await?, peer.open(&[b"f0"], O_RDONLY).await?);
+            peer.link(&[b"f0"], &[b"d0", b"a"]).await?;
+            peer.change(&remote.inode, SetAttr { size_bytes: Some(100), ..UNCHANGED }).await?;
+            // The stall outlasts the first refusal, and ends between the copy and the request of the second write.
+            local.kernel.truncation_stall.store(SECOND, Ordering::Relaxed);
+            let data = [&[7; PAGE_BYTES as usize - 1][..], &[0]].concat();
+            let (eager, slow) = (local.delayed(0, 0).splicing(), local.delayed(2 * SECOND, 0).splicing());
+            let write = async {
+                sim.until(MS, || local.kernel.truncation_stall.load(Ordering::Relaxed) == 0).await;
+                for writer in [&eager, &slow, &eager] {
+                    match writer.write(&open, 0, &data).await {
+                        // The daemon invalidates the page of a failed write, which must not be that of the next one.
+                        Err(Errno::INTR) => sim.sleep(10 * MS).await,
+                        written => return written.map(|_| true),
+                    }
+                }
+                Ok(false)
+            };
+            let (is_written, _) = tokio::join!(write, local.walk(&[b"d0", b"a"]));
+            Ok(is_written? && peer.read(&remote, 0..PAGE_BYTES).await? == data)
         }
         Script::SpliceBesideWriteback => {
             let (open, writer) = (local.open(&[b"f0"], O_RDWR).await?, local.delayed(100 * MS, 0).splicing());

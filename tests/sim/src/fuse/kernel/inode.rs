@@ -1,6 +1,7 @@
 //! Inodes and their cached attributes.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -130,6 +131,11 @@ impl Kernel {
         };
         if reply.attr.is_regular && (is_resized || is_modified) {
             if is_resized {
+                if let stall @ 1.. = self.truncation_stall.swap(0, Ordering::Relaxed) {
+                    self.is_in_truncation_stall.store(true, Ordering::Relaxed);
+                    self.sim().sleep(stall).await;
+                    self.is_in_truncation_stall.store(false, Ordering::Relaxed);
+                }
                 self.truncate_pages(inode, reply.attr.size_bytes..u64::MAX).await;
             }
             self.invalidate_pages(inode, ALL_PAGES).await;

@@ -131,6 +131,9 @@ pub(super) struct Kernel {
     renamers: Mutex<BTreeMap<u32, bool>>,
     /// See [`Thread::applying`].
     appliers: Mutex<BTreeMap<u32, Weak<Applying>>>,
+    /// For a script: how long the next thread that stores a new size is preempted before it truncates the pages.
+    pub(super) truncation_stall: AtomicU64,
+    is_in_truncation_stall: AtomicBool,
     last_thread: AtomicU32,
     queue: Mutex<queue::Queue>,
     /// Signalled when a request starts or ends.
@@ -167,6 +170,8 @@ impl Kernel {
             waiting_probes: Mutex::default(),
             renamers: Mutex::default(),
             appliers: Mutex::default(),
+            truncation_stall: AtomicU64::new(0),
+            is_in_truncation_stall: AtomicBool::new(false),
             last_thread: AtomicU32::new(0),
             queue: Mutex::default(),
             progress: Notify::new(),

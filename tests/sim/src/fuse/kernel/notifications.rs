@@ -3,6 +3,7 @@
 use std::ops::Range;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock, Weak};
+use std::time::Duration;
 
 use fs_core::attr::{Caller, Ownership};
 use fuse_mount::kernel::FuseNodeId;
@@ -210,6 +211,9 @@ impl simulation::Kernel for Connection {
     fn thread_states(&self, threads: Vec<u32>) -> KernelCall<Vec<ThreadState>> {
         or_default(self.call(FuseNodeId::ROOT, async move |kernel, _| {
             let state = |thread: u32| match kernel.appliers.lock().get(&thread).and_then(Weak::upgrade) {
+                Some(_) if kernel.is_in_truncation_stall.load(Ordering::Relaxed) => {
+                    ThreadState::Runnable { cpu_time: Duration::ZERO }
+                }
                 Some(applying) => applying.state(),
                 None if thread.is_multiple_of(2) || kernel.waiting_probes.lock().contains(&thread) => {
                     ThreadState::Blocked { sleeps: u64::MAX, channel: WaitChannel::Other }
