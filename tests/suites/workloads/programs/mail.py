@@ -14,6 +14,7 @@ from pathlib import Path
 WORK, MAILS, SETTINGS, ROOTS = Path(sys.argv[1]), int(sys.argv[2]), sys.argv[3], sys.argv[4:]
 NODES = range(len(ROOTS))
 IMAP_PORT, LMTP_PORT = 8143, 8024
+RESCAN_SECONDS = 3
 WAIT_SECONDS = 300
 USER = pwd.getpwnam("nobody")
 ERRORS = WORK / "errors"
@@ -80,14 +81,26 @@ def body(number):
     return f"line of mail {number}\r\n" * 200
 
 
+def find(reader, number):
+    """Dovecot misses a mail that arrives while it scans the directory, until it repeats the scan two seconds later."""
+    deadline = time.monotonic() + RESCAN_SECONDS
+    while True:
+        is_last = time.monotonic() >= deadline
+        must(reader.noop())
+        uids = must(reader.uid("search", "unseen", "subject", f'"<{number}>"'))[0].split()
+        if uids or is_last:
+            (uid,) = uids
+            return uid
+        time.sleep(0.1)
+
+
 def work(node):
     """Delivers this node's mails, and reads each through the other server."""
     reader = open_inbox(1 - node)
     with smtplib.LMTP("127.0.0.1", LMTP_PORT + node, "client", timeout=WAIT_SECONDS) as lmtp:
         for number in range(node, MAILS, len(NODES)):
             lmtp.sendmail("sender@example.org", "box", f"Subject: <{number}>\r\n\r\n{body(number)}")
-            must(reader.noop())
-            (uid,) = must(reader.uid("search", "unseen", "subject", f'"<{number}>"'))[0].split()
+            uid = find(reader, number)
             # The server also reports the flags that the other session has changed.
             (text,) = (part[1] for part in must(reader.uid("fetch", uid, "(body[text])")) if isinstance(part, tuple))
             assert text.decode() == body(number), number
