@@ -142,6 +142,10 @@ impl Frontend for FuseFrontend {
         Box::pin(self.cache.freeze())
     }
 
+    fn block_stores(&self) -> Done<'_> {
+        Box::pin(self.cache.block_stores())
+    }
+
     fn write_back(&self) -> Done<'_> {
         Box::pin(self.cache.write_back_all_mappings())
     }

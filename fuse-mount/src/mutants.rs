@@ -21,6 +21,8 @@ mutant::declare! {
         KeepOverwrittenPages,
         /// A write-through does not record its pages as cached.
         LoseWrittenPages,
+        /// A write-through waits at the freeze barrier although its file has cached pages.
+        WriteAtFreezeBarrier,
         /// A write-through leaves refilled pages in the page cache.
         KeepRefilledPages,
         /// A reply gets a timeout although the glock was demoted to unlocked after it was read.

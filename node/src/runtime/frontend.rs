@@ -55,6 +55,11 @@ pub trait Frontend: Send + Sync + 'static {
     fn freeze(&self) -> Done<'_> {
         Box::pin(std::future::ready(()))
     }
+    /// As [`Frontend::freeze`], but write(2) continues.
+    #[doc(hidden)]
+    fn block_stores(&self) -> Done<'_> {
+        self.freeze()
+    }
     /// Ready when the pages that are dirty now are written back.
     #[doc(hidden)]
     fn write_back(&self) -> Done<'_> {

@@ -56,8 +56,9 @@ impl Core {
                     return;
                 }
                 Isolation::CutOff => {
-                    // Both calls write back the dirty pages. `freeze` also blocks page faults that would dirty more.
-                    let writeback = if is_throttled { self.frontend.freeze() } else { self.frontend.write_back() };
+                    // Both calls write back the dirty pages. The first also blocks page faults that would dirty more.
+                    let writeback =
+                        if is_throttled { self.frontend.block_stores() } else { self.frontend.write_back() };
                     let has_timed_out = self.clock.timeout(interval, writeback).await.is_none();
                     if has_timed_out {
                         // Programs dirty more pages than the final writeback could write in its short time.
@@ -87,7 +88,7 @@ impl Core {
         // New requests wait for the daemon that replaces this one.
         self.frontend.pause();
         // The final writeback of the pages that were dirtied through mappings.
-        self.clock.timeout(interval * 2, self.frontend.freeze()).await;
+        self.clock.timeout(interval * 2, self.frontend.block_stores()).await;
         // Lets the running operations commit and reply.
         self.clock.sleep(interval / 2).await;
 

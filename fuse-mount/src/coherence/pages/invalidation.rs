@@ -17,7 +17,7 @@ use crate::coherence::kernel::{Action, Kernel};
 use crate::coherence::probes::WARN_AFTER;
 use crate::kernel::FuseNodeId;
 
-const STUCK_AFTER_MAX: Duration = Duration::from_secs(1);
+pub(super) const STUCK_AFTER_MAX: Duration = Duration::from_secs(1);
 /// How long to wait for the inode lock. A holder that takes longer and is not truncating is waiting for a peer, and
 /// holds back no writeback.
 const SYNC_MAX: Duration = Duration::from_secs(1);

@@ -12,11 +12,12 @@
 //!   glock has no pages that a demotion would wait for.
 //!
 //! `state`, `file` and `zeroed_parts` hold the state, and `requests` has the entry points for READ and WRITE. `reading`
-//! admits READs and `invalidation` invalidates pages. `write_through`, `zeroing`, `zeroed_writes` and `destination`
-//! each guard against one kind of race.
+//! admits READs, `invalidation` invalidates pages, and `freeze` does so for a freeze. `write_through`, `zeroing`,
+//! `zeroed_writes` and `destination` each guard against one kind of race.
 
 mod destination;
 mod file;
+mod freeze;
 mod invalidation;
 mod mappings;
 mod ranges;
@@ -45,7 +46,7 @@ pub(super) use file::CachedFile;
 pub(super) use invalidation::PageInvalidation;
 pub(super) use mappings::KernelMappings;
 pub(crate) use ranges::ALL;
-use ranges::pages_of;
+use ranges::{pages_of, whole_pages_of};
 pub(super) use state::PageState;
 
 /// An invalidation that takes longer is waiting for a parked READ, or writing back many pages. In the second case
@@ -102,29 +103,14 @@ impl KernelCache {
         self.wait_until(|table| !table.file(node).is_some_and(&condition)).await;
     }
 
-    /// Invalidates all writable pages. READs for pages that a mapping could dirty wait until [`KernelCache::thaw`].
-    pub(crate) async fn freeze(self: &Arc<Self>) {
-        self.table.lock().pages.is_frozen = true;
-        let may_write =
-            |inode: &CachedInode| inode.file.as_ref().is_some_and(|file| file.opens > 0 || file.is_writable);
-        let nodes = self.table.lock().select(may_write);
-        let invalidations: Vec<PageInvalidation> =
-            nodes.into_iter().map(|node| self.begin_invalidation(node, ALL, true)).collect();
-        join_all(invalidations.iter().map(PageInvalidation::invalidate_after_reads)).await;
-    }
-
-    pub(crate) fn thaw(&self) {
-        self.table.lock().pages.is_frozen = false;
-        let nodes = self.table.lock().select(|inode| inode.file.as_ref().is_some_and(|file| !file.parked.is_empty()));
-        // Dropping a parked READ's sender makes it try again.
-        for node in nodes {
-            drop(self.with_file(node, |file| std::mem::take(&mut file.parked)));
-        }
-    }
-
     /// Records that the kernel is about to cache `range`. The caller holds the glock.
     pub(crate) fn cache_pages(&self, node: FuseNodeId, range: Range<u64>) {
-        self.with_file(node, |file| file.note_cached(range));
+        // A write brings only whole pages up to date. It keeps any other page that is not cached yet locked until its
+        // reply, and an invalidation of that page would wait for one write after the other.
+        let range = if requester::intent().is_write_through { whole_pages_of(&range) } else { range };
+        if !range.is_empty() {
+            self.with_file(node, |file| file.note_cached(range));
+        }
     }
 
     /// Whether the kernel may have a page of `range`.
@@ -187,8 +173,10 @@ impl KernelCache {
     /// exclusively.
     pub(super) async fn add_writer(self: &Arc<Self>, node: FuseNodeId, can_map: bool) {
         let add = |file: &mut CachedFile, is_frozen: bool| {
-            let may_keep_pages = file.is_writable && !(can_map && is_frozen) || mutant!(KeepReadOnlyPages);
-            let is_ready = (may_keep_pages || !file.has_pages()) && (file.writers > 0 || file.reading.is_empty());
+            let needs_empty_cache = can_map && is_frozen;
+            let may_keep_pages = file.is_writable && !needs_empty_cache || mutant!(KeepReadOnlyPages);
+            let may_keep_reads = file.writers > 0 && !needs_empty_cache;
+            let is_ready = (may_keep_pages || !file.has_pages()) && (may_keep_reads || file.reading.is_empty());
             file.writers += usize::from(is_ready);
             file.mappers += usize::from(is_ready && can_map);
             is_ready

@@ -13,6 +13,11 @@ pub(super) fn pages_of(range: &Range<u64>) -> Range<u64> {
     range.start - range.start % page_bytes..range.end.min(ALL.end).next_multiple_of(page_bytes).min(ALL.end)
 }
 
+/// Narrows `range` to page boundaries. The result is empty if it contains no whole page.
+pub(super) fn whole_pages_of(range: &Range<u64>) -> Range<u64> {
+    pages_of(&(range.start..range.start)).end..pages_of(&(range.end..range.end)).start
+}
+
 pub(super) fn overlap(one: &Range<u64>, other: &Range<u64>) -> bool {
     one.start.max(other.start) < one.end.min(other.end)
 }

@@ -257,6 +257,7 @@ impl Coherence {
         if flags.append || restored.is_some() {
             write.mark_suspect();
         }
+        let _admitted = cache.admit_write(node).await?;
         Ok(self.fs.write_through(ino, offset, restored.unwrap_or(data), flags, caller).await?)
     }
 
@@ -287,6 +288,7 @@ impl Coherence {
         }
         if !cache.covers_writeback(node, &range).await {
             if self.may_write_through() && cache.precedes_write_through(node, &range).await {
+                let _admitted = cache.admit_write(node).await?;
                 return Ok(self.fs.write_through(ino, range.start, data, flags, Caller::default()).await?);
             }
             tracing::warn!(inode = ino.get(), "mmap writeback arrived after glock demotion; data not written (EIO)");

@@ -1,6 +1,7 @@
 //! The state of the page cache for a mount.
 
 use std::collections::HashSet;
+use std::time::Duration;
 
 use crate::kernel::FuseNodeId;
 
@@ -9,6 +10,10 @@ pub(crate) struct PageState {
     pub(super) direct_reads: DirectReads,
     /// The volume is frozen, so no page that a mapping can dirty may be cached.
     pub(super) is_frozen: bool,
+    /// Set while a freeze parks write-throughs: how long one waits for the invalidation of its file.
+    pub(super) write_delay: Option<Duration>,
+    /// The write-throughs that are being executed.
+    pub(super) admitted_writes: usize,
 }
 
 impl PageState {

@@ -218,7 +218,7 @@ impl Drop for WriteThrough {
     fn drop(&mut self) {
         let PageInvalidation { cache, node, range, .. } = &self.invalidation;
         cache.update_file(*node, |file| (file.writing, file.refills) = (None, Refills::default()));
-        // A freeze that began meanwhile has missed these pages.
+        // `block_stores` has missed these pages.
         let is_frozen = cache.table.lock().pages.is_frozen;
         let zeroable = cache.with_file(*node, |file| file.zeroable);
         if let Some(offset) =

@@ -1,0 +1,110 @@
+//! Empties the page cache of mappable files for a freeze, and keeps it empty until the thaw.
+//!
+//! A write-through that waits for the thaw may have a page locked. No invalidation must need that page, because a
+//! change that the freeze waits for can be waiting for the invalidation. Write-throughs are therefore *parked* only
+//! while their file has no cached pages, and the freeze barrier closes only once that holds for all files.
+
+use std::sync::Arc;
+
+use futures_util::FutureExt;
+use futures_util::future::join_all;
+
+use super::invalidation::STUCK_AFTER_MAX;
+use super::{ALL, CachedFile, PageInvalidation, STUCK_AFTER};
+use crate::coherence::cache::KernelCache;
+use crate::coherence::probes::unless_killed;
+use crate::coherence::table::{CacheTable, CachedInode};
+use crate::kernel::{Errno, FuseNodeId};
+
+/// A write-through that may cache pages. A freeze waits until this is dropped.
+pub(super) struct AdmittedWrite<'a>(&'a KernelCache);
+
+impl Drop for AdmittedWrite<'_> {
+    fn drop(&mut self) {
+        let pages = &mut self.0.table.lock().pages;
+        pages.admitted_writes -= 1;
+        if pages.write_delay.is_some() {
+            self.0.changed.notify_waiters();
+        }
+    }
+}
+
+/// Whether a mapping may have pages of the file, or is about to get some.
+fn is_exposed(file: &CachedFile) -> bool {
+    file.mappers > 0 && (file.has_pages() || !file.reading.is_empty())
+}
+
+impl CacheTable {
+    fn has_exposed_files(&self) -> bool {
+        !self.select(|inode| inode.file.as_deref().is_some_and(is_exposed)).is_empty()
+    }
+}
+
+impl KernelCache {
+    /// Invalidates all writable pages. READs for pages that a mapping could dirty wait until [`KernelCache::thaw`].
+    pub(crate) async fn block_stores(self: &Arc<Self>) {
+        self.table.lock().pages.is_frozen = true;
+        self.invalidate_writable(|file| file.opens > 0 || file.is_writable).await;
+    }
+
+    /// As [`KernelCache::block_stores`]. Write-throughs wait too, so no such page is cached from the return on.
+    pub(crate) async fn freeze(self: &Arc<Self>) {
+        self.table.lock().pages.write_delay = (!mutant!(WriteAtFreezeBarrier)).then_some(STUCK_AFTER);
+        self.block_stores().await;
+        let is_settled = |table: &CacheTable| {
+            table.pages.write_delay.is_none() || table.pages.admitted_writes == 0 && !table.has_exposed_files()
+        };
+        while !is_settled(&self.table.lock()) {
+            self.wait_until(|table| table.pages.write_delay.is_none() || table.pages.admitted_writes == 0).await;
+            self.invalidate_writable(is_exposed).await;
+        }
+    }
+
+    async fn invalidate_writable(self: &Arc<Self>, is_selected: fn(&CachedFile) -> bool) {
+        let nodes = self.table.lock().select(|inode: &CachedInode| inode.file.as_deref().is_some_and(is_selected));
+        let invalidations: Vec<PageInvalidation> =
+            nodes.into_iter().map(|node| self.begin_invalidation(node, ALL, true)).collect();
+        join_all(invalidations.iter().map(PageInvalidation::invalidate_after_reads)).await;
+    }
+
+    pub(crate) fn thaw(&self) {
+        {
+            let pages = &mut self.table.lock().pages;
+            (pages.is_frozen, pages.write_delay) = (false, None);
+        }
+        self.changed.notify_waiters();
+        let nodes = self.table.lock().select(|inode| inode.file.as_ref().is_some_and(|file| !file.parked.is_empty()));
+        // Dropping a parked READ's sender makes it try again.
+        for node in nodes {
+            drop(self.with_file(node, |file| std::mem::take(&mut file.parked)));
+        }
+    }
+
+    /// Parks a write-through during a freeze. It is admitted early if the file's invalidation does not end, because
+    /// that may be waiting for the writer's page. Each admission doubles the delay, so that slow invalidations end too.
+    ///
+    /// # Errors
+    /// `EINTR` if the requester was killed.
+    pub(super) async fn admit_write(&self, node: FuseNodeId) -> Result<AdmittedWrite<'_>, Errno> {
+        let may_park =
+            |table: &CacheTable| table.pages.write_delay.is_some() && !table.file(node).is_some_and(is_exposed);
+        let mut is_overdue = false;
+        loop {
+            let delay = {
+                let mut table = self.table.lock();
+                match table.pages.write_delay {
+                    Some(delay) if !is_overdue || may_park(&table) => delay,
+                    delay => {
+                        table.pages.write_delay = delay.map(|delay| (delay * 2).min(STUCK_AFTER_MAX));
+                        table.pages.admitted_writes += 1;
+                        return Ok(AdmittedWrite(self));
+                    }
+                }
+            };
+            tracing::debug!(inode = node.0, reason = "the volume is frozen", "write parked");
+            unless_killed(self.wait_until(|table| !may_park(table)).map(Ok)).await?;
+            let invalidated = self.wait_until(|table| table.pages.write_delay.is_none() || may_park(table));
+            is_overdue = self.clock.timeout(delay, invalidated).await.is_none();
+        }
+    }
+}
