@@ -17,8 +17,13 @@ use crate::programs::processes::DeviceNumber;
 use crate::programs::{Author, ProgramId};
 use crate::takeover::ledger::HeaderField;
 
-/// How long requests wait for `/proc`. Afterwards they are refused.
+/// How long a new daemon delays all requests for the search of `/proc`. Afterwards only those wait that it may refuse.
 const SEARCH_MAX: Duration = Duration::from_secs(3);
+/// A request is refused if a read of `/proc` blocks for this long, as it can for a process on another, hung filesystem.
+pub(super) const BLOCKED_MAX: Duration = Duration::from_secs(30);
+/// The same for a READ that fills pages, because the read of `/proc` may be waiting for that page fault.
+pub(super) const BLOCKED_FAULT_MAX: Duration = Duration::from_secs(3);
+const SEARCH_POLL: Duration = Duration::from_millis(50);
 /// How often the refused programs are checked for exits and new children. A host with many processes pauses longer.
 const REFRESH_EVERY: Duration = Duration::from_millis(500);
 const REFRESH_EVERY_MAX: Duration = Duration::from_secs(3);
@@ -61,10 +66,12 @@ impl Tracker {
         if let Err(error) = std::thread::Builder::new().name("lunfs-programs".to_owned()).spawn(search) {
             tracing::error!(%error, "cannot find the programs with losses; all are refused until 'lunfs clear'");
         }
-        is_done.recv_timeout(SEARCH_MAX).ok();
+        if is_done.recv_timeout(SEARCH_MAX) == Err(mpsc::RecvTimeoutError::Timeout) {
+            tracing::warn!("changes wait until the daemon has searched all processes for those with losses");
+        }
     }
 
-    fn search(&self, device: DeviceNumber) {
+    pub(super) fn search(&self, device: DeviceNumber) {
         let lost = authors::with_role(&self.ledger, authors::LOST);
         let lost: Vec<(FuseNodeId, Author)> =
             lost.map(|(id, record)| (FuseNodeId(id), authors::read(record))).collect();
@@ -158,7 +165,7 @@ impl Tracker {
 
     /// Ends the refusal if no process that it concerns is left. Blocks.
     pub(super) fn refresh_refusal(&self) {
-        self.refused.refresh();
+        self.refused.refresh(|_| {});
         if self.ledger.get(HeaderField::Refusal) != FOUND || self.refused.has_members() {
             return;
         }
@@ -175,7 +182,22 @@ impl Tracker {
 
     /// Whether the refusal covers a thread's request for `files`.
     pub(crate) async fn refuses(self: &Arc<Self>, thread: u32, files: [Option<FuseNodeId>; 2]) -> bool {
-        self.refusal_of(thread, files).await.is_some()
+        self.refusal_of(thread, files, BLOCKED_MAX).await.is_some()
+    }
+
+    /// Waits for the search for the programs with losses. Returns false if it makes no progress for `blocked_max`.
+    async fn await_search(&self, blocked_max: Duration) -> bool {
+        let mut progress = (self.refused.search_steps(), self.now());
+        while self.has_new_loss() {
+            let steps = self.refused.search_steps();
+            if steps != progress.0 {
+                progress = (steps, self.now());
+            } else if self.now() >= progress.1 + blocked_max {
+                return false;
+            }
+            self.host.clock.sleep(SEARCH_POLL).await;
+        }
+        true
     }
 
     /// Why the refusal covers that request, if it does.
@@ -183,14 +205,18 @@ impl Tracker {
         self: &Arc<Self>,
         thread: u32,
         files: [Option<FuseNodeId>; 2],
+        blocked_max: Duration,
     ) -> Option<&'static str> {
+        if !self.await_search(blocked_max).await {
+            return Some("the search for the programs with losses is blocked");
+        }
         if !self.is_refusing() {
             return None;
         }
         let version = self.refused.version();
         if self.permitted.get(thread, self.now()) != Some(version) {
             let covers = self.inspect(move |tracker| tracker.has_new_loss() || tracker.refused.covers(thread));
-            match self.host.clock.timeout(SEARCH_MAX, covers).await {
+            match self.host.clock.timeout(blocked_max, covers).await {
                 Some(Ok(false)) => self.permitted.insert(thread, version),
                 _ if !self.is_refusing() => return None,
                 Some(Ok(true)) => return Some("its program may have lost changes or locks"),

@@ -33,6 +33,8 @@ pub(super) struct RefusedPrograms {
     ids: Mutex<BTreeMap<ProgramId, LedgerRecord>>,
     /// The number of IDs that have been added.
     version: AtomicU64,
+    /// Advances with each process that [`RefusedPrograms::search`] has inspected.
+    search_steps: AtomicU64,
     /// The members as of the last refresh, in the order of their PIDs.
     members: Mutex<Vec<Process>>,
 }
@@ -41,7 +43,8 @@ impl RefusedPrograms {
     pub(super) fn load(ledger: Arc<Ledger>, processes: Arc<dyn ProcessTable>) -> Self {
         let records = authors::with_role(&ledger, REFUSED);
         let ids = records.filter_map(|(_, it)| Some((*authors::read(it).program.first()?, it))).collect();
-        Self { ledger, processes, ids: Mutex::new(ids), version: AtomicU64::new(0), members: Mutex::default() }
+        let (version, search_steps) = Default::default();
+        Self { ledger, processes, ids: Mutex::new(ids), version, search_steps, members: Mutex::default() }
     }
 
     /// Refuses the IDs of a program. Does nothing if the refusal has ended.
@@ -58,6 +61,10 @@ impl RefusedPrograms {
     /// A thread that is not refused stays so until this changes.
     pub(super) fn version(&self) -> u64 {
         self.version.load(Ordering::Acquire)
+    }
+
+    pub(super) fn search_steps(&self) -> u64 {
+        self.search_steps.load(Ordering::Relaxed)
     }
 
     pub(super) fn contains(&self, id: &ProgramId) -> bool {
@@ -82,8 +89,10 @@ impl RefusedPrograms {
     /// Adds the programs that use a lost file of `device`. Returns the files of the refused processes, or of `all`
     /// processes. Blocks.
     pub(super) fn search(&self, device: DeviceNumber, is_lost: impl Fn(u64) -> bool, all: bool) -> RefusedFiles {
+        let note_step = |_| _ = self.search_steps.fetch_add(1, Ordering::Relaxed);
         let mut users = Vec::new();
         self.snapshot(|pid| {
+            note_step(pid);
             let ancestry = std::cell::LazyCell::new(|| Ancestry::of(pid, |it| self.processes.process_info(it)));
             let open = self.processes.open_files(pid, device);
             let mapped = self.processes.mappings(pid, device);
@@ -93,9 +102,10 @@ impl RefusedPrograms {
             }
             users.push((pid, open, mapped));
         });
-        self.refresh();
+        self.refresh(note_step);
         let mut files = RefusedFiles::default();
         for (pid, open, mapped) in users {
+            note_step(pid);
             if !(open.is_empty() && mapped.is_empty()) && (all || self.covers(pid)) {
                 files.writable.extend(open.into_iter().filter_map(|(inode, can_map)| can_map.then_some(inode)));
                 files.mapped.extend(mapped.into_iter().filter_map(|it| it.can_store.then_some(it.inode)));
@@ -104,10 +114,10 @@ impl RefusedPrograms {
         files
     }
 
-    /// Adds the IDs of all members, and removes the IDs that no member has. Blocks.
-    pub(super) fn refresh(&self) {
+    /// Adds the IDs of all members, and removes the IDs that no member has. Calls `visit` for each process. Blocks.
+    pub(super) fn refresh(&self, visit: impl FnMut(u32)) {
         let mut unused: BTreeSet<ProgramId> = self.ids.lock().keys().copied().collect();
-        let (infos, is_complete) = self.snapshot(|_| {});
+        let (infos, is_complete) = self.snapshot(visit);
         let running = infos.values().filter(|it| !it.has_exited && !it.is_kernel);
         let mut unmatched: Vec<_> =
             running.map(|it| (it, Ancestry::of(it.process, |pid| infos.get(&pid).cloned()))).collect();

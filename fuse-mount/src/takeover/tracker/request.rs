@@ -12,6 +12,7 @@ use futures_util::future::BoxFuture;
 use super::calls::RequestWatch;
 use super::footprint::RequestFootprint;
 use super::inodes::{Adoption, Inodes, Opening, untagged};
+use super::refusal::{BLOCKED_FAULT_MAX, BLOCKED_MAX};
 use super::{IntakeMode, Tracker};
 use crate::caller::is_in_sync;
 use crate::kernel::native::intercept::{ChangeWatch, InterceptedRequest};
@@ -262,7 +263,11 @@ impl TrackedRequest {
         let refusal = match self.clearance {
             Clearance::AllPrograms => None,
             Clearance::UnrefusedPrograms if tracker.host.processes.is_own(thread) => None,
-            Clearance::UnrefusedPrograms => tracker.refusal_of(thread, self.footprint.nodes).await,
+            Clearance::UnrefusedPrograms => {
+                let is_fault = self.opcode == Opcode::READ && self.slot.locks_pages();
+                let blocked_max = if is_fault { BLOCKED_FAULT_MAX } else { BLOCKED_MAX };
+                tracker.refusal_of(thread, self.footprint.nodes, blocked_max).await
+            }
             Clearance::NoProgram => Some("a refused program may have mapped the file"),
         };
         let Some(reason) = refusal else { return Ok(()) };

@@ -8,6 +8,7 @@
 
 mod machine;
 mod mount;
+mod slow_search;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

@@ -24,7 +24,7 @@ const FLOCK: AdvisoryLock =
 pub(super) struct Mount {
     machine: Machine,
     ledger: Arc<Ledger>,
-    tracker: Arc<Tracker>,
+    pub(super) tracker: Arc<Tracker>,
     handles: u64,
 }
 
