@@ -147,8 +147,11 @@ impl ClusterNode {
         let area = area.wrap_device(|area_device| retry.over_area(area_device));
         let keys = area.keys().await.map_err(MountError::Area)?;
         let fencing = identity.fencing.clone();
-        let setup = if terms.host.is_some() { Some(fencing.prepare(&area).await?) } else { None };
-        if let Some(device) = fencing.device.clone().filter(|_| terms.host.is_some() && !is_single_node) {
+        // Peers wait for the daemon that replaces another one, so it skips each step that can be slow.
+        let is_successor = terms.host.as_ref().is_some_and(|frontend| frontend.is_successor());
+        let setup = if terms.host.is_some() { Some(fencing.prepare(&area, is_successor).await?) } else { None };
+        let is_new_shared_mount = terms.host.is_some() && !is_single_node && !is_successor;
+        if let Some(device) = fencing.device.clone().filter(|_| is_new_shared_mount) {
             tokio::task::spawn_blocking(move || warn_of_private_layers(&device)).await.ok();
         }
         let addresses = match &identity.addresses {
@@ -162,7 +165,6 @@ impl ClusterNode {
         let (platform, fencer) = member::platform(clones::own_host(&settings).await?, &settings, fencing, setup)
             .map_err(MountError::system("joining the cluster"))?;
         // A daemon that replaces another one joins beside a twin, because programs depend on the mount.
-        let is_successor = terms.host.as_ref().is_some_and(|frontend| frontend.is_successor());
         if !is_successor {
             tokio::select! {
                 checked = clones::refuse_twins(fencer.reserver().twins(), is_single_node) => checked?,

@@ -6,7 +6,7 @@ mod mock_watchdog;
 
 use std::fs::{File, Permissions};
 use std::io::Write;
-use std::os::unix::fs::{FileExt, PermissionsExt};
+use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -21,11 +21,13 @@ use lunfs_tests::watchdog::Watchdog;
 use machines::{Machines, WAIT_MAX};
 use serde_json::{Value, json};
 
-/// A power agent. It logs its calls and kills the process in `PLUG.pid`; with the file `refuse` it fails.
+/// A power agent. It logs its calls and kills the process in `PLUG.pid`; with the file `refuse` it fails. It hangs while
+/// the file `hang-ACTION-PLUG` exists.
 const AGENT: &str = r#"#!/bin/sh
 cd "$(dirname "$0")" || exit 1
 while IFS='=' read -r name value; do export "$name=$value"; done
 echo "$action $plug" >> calls
+while [ -e "hang-$action-$plug" ]; do sleep 0.1; done
 case $action in
   metadata) echo '<resource-agent><parameter name="plug"/><parameter name="password"/>
     <action name="off"/><action name="status"/></resource-agent>' ;;
@@ -188,6 +190,38 @@ fn an_agent_that_passes_its_probe_and_fails_to_fence_is_reported_until_it_is_set
 }
 
 /// Starting a saved guest would resume its writes.
+#[test]
+fn a_new_daemon_joins_and_keeps_its_power_although_its_agent_hangs_or_is_misconfigured() {
+    let _watchdog = Watchdog::minutes("a new daemon with a hung agent", 5);
+    let machines = Machines::new("fence-successor", 2);
+    let scratch = &machines.scratch;
+    let (_, agent) = install_agent(scratch);
+    let [_, file] = [0, 1].map(|node| {
+        assert_eq!(machines.mount(node, "lease=1").0, 0);
+        PathBuf::from(parsed(machines.fence(node, "set", &[&agent]))["host_file"].as_str().unwrap())
+    });
+    let replace_daemon = |name: &str| {
+        machines.wait_for_coverage(0, 2, "fence agent");
+        let device = std::fs::metadata(machines.file(1, "")).unwrap().dev();
+        let record = format!("/run/lunfs/{}:{}.json", rustix::fs::major(device), rustix::fs::minor(device));
+        let record: Value = serde_json::from_slice(&std::fs::read(record).unwrap()).unwrap();
+        bash(r#"kill -9 "$1""#, [record["pid"].to_string()]).ok();
+        until("the new daemon serves", WAIT_MAX, || std::fs::write(machines.file(1, name), "").is_ok());
+        machines.lunfs(1, &["sync", &machines.dir()]).ok();
+        assert!(!calls(scratch).contains("off"), "{name}");
+    };
+    for hang in ["hang-status-vm0", "hang-metadata-"] {
+        std::fs::write(scratch.path(hang), "").unwrap();
+        replace_daemon(hang);
+        std::fs::remove_file(scratch.path(hang)).unwrap();
+    }
+    machines.wait_for_coverage(1, 2, "fence agent");
+    std::fs::set_permissions(&file, Permissions::from_mode(0o644)).unwrap();
+    replace_daemon("misconfigured");
+    assert_contains(&machines.status(1), "users other than root");
+    (0..2).for_each(|node| machines.unmount(node));
+}
+
 #[test]
 fn a_machine_that_was_already_off_is_fenced_and_stays_off() {
     let _watchdog = Watchdog::minutes("fencing a saved guest", 5);

@@ -164,7 +164,7 @@ impl FencingMember {
 
     /// Has the member with this name or ID simulate a hang, and waits until it is fenced and recovered.
     pub(crate) async fn test_fencing(&self, name: &str) -> Result<FenceTest, ErrorReply> {
-        self.refresh_fencing(false).await.map_err(|error| disk_failed(&error))?;
+        self.refresh_fencing(super::setup::AgentCheck::IfChanged).await.map_err(|error| disk_failed(&error))?;
         let victim = self.choose_victim(name)?;
         let running = &self.fencer.drill.running;
         {

@@ -17,7 +17,7 @@ use cluster::engine::stall::StallInput;
 use cluster::id::{Nonce, Span};
 
 use super::describe_error;
-use super::setup::{AgentProbe, Choice, SetupSources};
+use super::setup::{AgentCheck, AgentProbe, Choice, FIRST_PROBE_TIMEOUT, SetupSources};
 use super::watchdog_timer::{IS_GUEST, TestedWatchdog, TimeoutBounds};
 use crate::engine::io::Input;
 use crate::linux::fence::FencingMember;
@@ -40,10 +40,11 @@ pub(in crate::linux) async fn follow_policy(member: FencingMember) {
             return;
         }
         if member.inspect(|node| node.membership().member().is_none()) {
+            member.complete_setup().await;
             continue;
         }
         // The heartbeat reports a failing disk.
-        if member.refresh_fencing(false).await.is_err() {
+        if member.refresh_fencing(AgentCheck::IfChanged).await.is_err() {
             continue;
         }
         member.obey_test_request().await;
@@ -74,7 +75,7 @@ impl FencingMember {
     pub(in crate::linux) async fn set_up_incarnation(&self, nonce: Nonce) {
         let fencer = &self.fencer;
         let _updating = fencer.update_lock.lock().await;
-        if let Err(error) = self.load(false).await {
+        if let Err(error) = self.load(AgentCheck::Skip).await {
             tracing::warn!(%error, "cannot read the fencing policy; using the last known one");
         }
         if fencer.watchdog().is_none() {
@@ -88,6 +89,16 @@ impl FencingMember {
         self.announce();
     }
 
+    /// Checks an agent that was too slow for [`super::FencingOptions::prepare`]. The join may be waiting for it.
+    async fn complete_setup(&self) {
+        if self.fencer.is_mount && !self.fencer.setup.lock().is_complete {
+            let _updating = self.fencer.update_lock.lock().await;
+            if self.load(AgentCheck::IfChanged).await.is_ok() {
+                self.announce();
+            }
+        }
+    }
+
     /// Stores `policy` on the volume and applies it to this node.
     pub(crate) async fn set_fencing_policy(&self, policy: Policy) -> Result<(), DeviceError> {
         {
@@ -95,14 +106,14 @@ impl FencingMember {
             self.fencer.area.set_policy(policy).await?;
         }
         self.fencer.failed_attempts.clear();
-        self.refresh_fencing(true).await
+        self.refresh_fencing(AgentCheck::Full).await
     }
 
-    /// Applies the current policy and file. `is_forced` checks and probes the agent even if nothing has changed.
-    pub(super) async fn refresh_fencing(&self, is_forced: bool) -> Result<(), DeviceError> {
+    /// Applies the current policy and file.
+    pub(super) async fn refresh_fencing(&self, check: AgentCheck) -> Result<(), DeviceError> {
         let fencer = &self.fencer;
         let _updating = fencer.update_lock.lock().await;
-        self.load(is_forced).await?;
+        self.load(check).await?;
         self.announce();
         let bounds = self.bounds();
         let choice = fencer.setup.lock().watchdog_choice.clone();
@@ -119,7 +130,7 @@ impl FencingMember {
         Ok(())
     }
 
-    async fn load(&self, is_forced: bool) -> Result<(), DeviceError> {
+    async fn load(&self, check: AgentCheck) -> Result<(), DeviceError> {
         let stored = self.fencer.area.policy().await?;
         let fencer = Arc::clone(&self.fencer);
         let load = move || {
@@ -130,7 +141,7 @@ impl FencingMember {
             }
             let sources =
                 SetupSources { options, volume: fencer.area.header().seal.cluster, is_mount: fencer.is_mount };
-            let mut new = old.updated(stored, &sources, is_forced);
+            let mut new = old.updated(stored, &sources, check);
             let mut setup = fencer.setup.lock();
             // A background probe may have finished meanwhile.
             if new.agent.as_ref().zip(setup.agent.as_ref()).is_some_and(|(new, old)| Arc::ptr_eq(new, old)) {
@@ -236,11 +247,11 @@ impl FencingMember {
             let setup = setup.lock();
             (setup.agent.clone(), setup.agent_probe.clone())
         };
-        let (Some(agent), Some(last)) = (agent, last) else { return };
-        if last.at.elapsed() < if last.failure.is_some() { PROBE_AFTER_FAILURE } else { PROBE_AFTER_SUCCESS } {
-            return;
-        }
-        let probe = AgentProbe::of(&agent, Duration::MAX);
+        let is_recent = |last: &AgentProbe| {
+            last.at.elapsed() < if last.failure.is_some() { PROBE_AFTER_FAILURE } else { PROBE_AFTER_SUCCESS }
+        };
+        let Some(agent) = agent.filter(|_| !last.as_ref().is_some_and(is_recent)) else { return };
+        let probe = AgentProbe::of(&agent, if last.is_some() { Duration::MAX } else { FIRST_PROBE_TIMEOUT });
         let mut setup = setup.lock();
         if setup.agent.as_ref().is_some_and(|current| Arc::ptr_eq(current, &agent)) {
             setup.agent_probe = Some(probe);

@@ -14,8 +14,12 @@ use super::watchdog_timer::{TestedWatchdog, TimeoutBounds, WatchdogChoice};
 use super::{AGENT, FenceMethodStatus, FencingOptions, Method, WATCHDOG, describe_error};
 use crate::error::MountError;
 
-/// A mount or `lunfs fence set` waits this long for the first probe. A slower one is repeated in the background.
-const FIRST_PROBE_TIMEOUT: Duration = Duration::from_secs(10);
+/// The limit of an agent's first probe, which a new mount and `lunfs fence set` wait for. A slower one is repeated in
+/// the background.
+pub(super) const FIRST_PROBE_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a daemon that replaces another one waits for the agent's metadata before it joins. Its peers power the
+/// machine off unless it joins within seconds.
+const SUCCESSOR_WAIT: Duration = Duration::from_secs(1);
 /// Delay before a configuration that failed its checks is checked again.
 const RECHECK: Duration = Duration::from_secs(30);
 
@@ -39,6 +43,17 @@ impl<T> Choice<T> {
             Self::Off | Self::Chosen(_) => None,
         }
     }
+}
+
+/// How far an update of the setup runs the agent.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum AgentCheck {
+    /// The agent stays as it is.
+    Skip,
+    /// A changed configuration is checked against the agent's metadata, and probed later.
+    IfChanged,
+    /// The configuration is checked and probed.
+    Full,
 }
 
 /// The outcome of the last probe of the agent.
@@ -74,32 +89,34 @@ pub(crate) struct FenceSetup {
     pub(super) agent: Option<Arc<CheckedAgents>>,
     /// When and why `agent_choice` failed its checks.
     agent_refusal: Option<AgentRefusal>,
+    /// `None` until the first probe of `agent`.
     pub(super) agent_probe: Option<AgentProbe>,
+    /// The agent has been checked, if there is one.
+    pub(super) is_complete: bool,
     pub(super) watchdog_choice: Choice<WatchdogChoice>,
     /// Why the chosen watchdog is not in use.
     pub(super) watchdog_refusal: Option<String>,
 }
 
 impl FenceSetup {
-    /// The setup for `stored`. Reads the host's file, and runs the agent if its configuration has changed or
-    /// `is_forced`. Blocks.
-    pub(super) fn updated(mut self, stored: Stored, sources: &SetupSources<'_>, is_forced: bool) -> Self {
+    /// The setup for `stored`. Reads the host's file. Blocks.
+    pub(super) fn updated(mut self, stored: Stored, sources: &SetupSources<'_>, check: AgentCheck) -> Self {
         let (agent, watchdog) = sources.choices(&stored);
         let is_due = self.agent_refusal.as_ref().is_some_and(|refusal| refusal.at.elapsed() >= RECHECK);
-        if is_forced || is_due || agent != self.agent_choice {
-            self.choose_agent(agent);
+        if check == AgentCheck::Full || check == AgentCheck::IfChanged && (is_due || agent != self.agent_choice) {
+            self.choose_agent(agent, check);
         }
-        Self { stored, watchdog_choice: watchdog, ..self }
+        Self { stored, watchdog_choice: watchdog, is_complete: self.is_complete || check != AgentCheck::Skip, ..self }
     }
 
-    fn choose_agent(&mut self, choice: Choice<AgentSet>) {
+    fn choose_agent(&mut self, choice: Choice<AgentSet>, check: AgentCheck) {
         self.agent_refusal = None;
         match &choice {
             Choice::Off | Choice::Missing(_) => (self.agent, self.agent_probe) = (None, None),
             Choice::Invalid(_) => {}
             Choice::Chosen(set) => match set.examine() {
                 Ok(agent) => {
-                    self.agent_probe = Some(AgentProbe::of(&agent, FIRST_PROBE_TIMEOUT));
+                    self.agent_probe = (check == AgentCheck::Full).then(|| AgentProbe::of(&agent, FIRST_PROBE_TIMEOUT));
                     self.agent = Some(Arc::new(agent));
                 }
                 Err(refusal) => {
@@ -185,17 +202,26 @@ impl FencingOptions {
     ///
     /// # Errors
     /// The local configuration is wrong. A method that only the policy names, an ineffective agent or an unreachable
-    /// fence device is no error.
-    pub(crate) async fn prepare(&self, area: &Area) -> Result<FenceSetup, MountError> {
+    /// fence device is no error. With `is_successor`, the member only reports all of these, because programs depend on
+    /// the mount.
+    pub(crate) async fn prepare(&self, area: &Area, is_successor: bool) -> Result<FenceSetup, MountError> {
         let stored = area.policy().await.map_err(|error| MountError::Area(error.into()))?;
         let options = self.clone();
         let header = area.header().clone();
         let prepared = tokio::task::spawn_blocking(move || {
             let sources = SetupSources { options: &options, volume: header.seal.cluster, is_mount: true };
-            let setup = FenceSetup::default().updated(stored, &sources, false);
+            if is_successor {
+                return Ok(FenceSetup::default().updated(stored, &sources, AgentCheck::IfChanged));
+            }
+            let setup = FenceSetup::default().updated(stored, &sources, AgentCheck::Full);
             setup.configuration_error(TimeoutBounds::new(header.lease, DeadAfter::DEFAULT)).map_or(Ok(setup), Err)
         });
-        let prepared = prepared.await.unwrap_or_else(|_| Err("internal error: the check panicked".to_owned()));
+        let limit = if is_successor { SUCCESSOR_WAIT } else { Duration::MAX };
+        let Ok(prepared) = tokio::time::timeout(limit, prepared).await else {
+            tracing::warn!("the fence agent is slow to start; joining without it until it has been checked");
+            return Ok(FenceSetup { stored, ..FenceSetup::default() });
+        };
+        let prepared = prepared.unwrap_or_else(|_| Err("internal error: the check panicked".to_owned()));
         prepared.map_err(|reason| MountError::failed(format!("fencing is misconfigured: {reason}")))
     }
 }
