@@ -123,6 +123,12 @@ mutant::declare! {
     SHIPPING {
         /// The server replies to a change before its commit.
         ShippedChangeBeforeCommit,
+        /// Other operations see a peer's change before its commit.
+        ServedChangeSeenEarly,
+        /// A requester ships a change before its earlier ones are committed.
+        ShippedChangeOvertakes,
+        /// A demotion overwrites a stuffed file in place, although the node's earlier changes are not committed.
+        OverwriteOvertakes,
         /// The server replies to a lookup before the entry's commit.
         ShippedLookupBeforeCommit,
         /// The server leaves its kernel's caches as they are.

@@ -51,6 +51,10 @@ fn candidate(state: &State, ino: InodeNo) -> Option<OnDisk> {
     let is_sealed = state.sealed.as_ref().is_some_and(|(_, pending)| pending.get(owner).is_some());
     let is_logged = is_sealed || (state.replayable.of(owner).next().is_some() && !mutant!(InPlaceBesideLog));
     let before = entry.before.as_deref().filter(|_| entry.scope < Scope::Other && !is_logged)?;
+    // A small file often names other files, so its new data must not overtake the node's other changes.
+    if entry.overwritten.is_some() && state.last_content_change(Some(owner)) != 0 && !mutant!(OverwriteOvertakes) {
+        return None;
+    }
     Some(OnDisk { header: *before, data: entry.overwritten.clone() })
 }
 

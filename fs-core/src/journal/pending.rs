@@ -6,20 +6,24 @@ use std::sync::Arc;
 use zerocopy::{FromBytes, IntoBytes};
 
 use super::change::Change;
+use super::log::State;
 use super::owner::{Owner, OwnerKind};
 use crate::cache::Cache;
-use crate::format::dinode::{RawDinode, flags};
+use crate::format::dinode::{HEADER_BYTES, RawDinode, flags};
 use crate::format::log::StatfsDelta;
 use crate::types::fast::HashMap;
 use crate::types::{FileKind, InodeNo};
+
+/// The stuffed data that shares the smallest sector with the dinode's header.
+const FIRST_SECTOR_DATA_BYTES: usize = 512 - HEADER_BYTES;
 
 /// The extent of the changes under one glock, from least to most.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Scope {
     /// Only timestamps of the dinode.
     Times,
-    /// Timestamps, a larger size without an allocation, and the data of a stuffed file. One that has grown had only
-    /// zeroes beyond its old size.
+    /// Timestamps, and either a larger size without an allocation, or an overwrite within the first sector of a stuffed
+    /// file. A stuffed file that has grown had only zeroes beyond its old size.
     Content,
     /// Anything else. It may be atomic with changes under other glocks.
     Other,
@@ -48,14 +52,24 @@ pub(super) const fn owner_of(ino: InodeNo) -> Owner {
     Owner::new(OwnerKind::INODE, ino.addr())
 }
 
+impl State {
+    /// The last uncommitted transaction that changes more than timestamps, under other glocks than `except`; 0 if there
+    /// is none.
+    pub(super) fn last_content_change(&self, except: Option<Owner>) -> u64 {
+        if self.running.pending.changes_content(except) {
+            return self.running.number;
+        }
+        self.sealed.as_ref().filter(|(_, pending)| pending.changes_content(except)).map_or(0, |(number, _)| *number)
+    }
+}
+
 impl PendingChanges {
     pub(super) fn get(&self, owner: Owner) -> Option<&PendingChange> {
         self.0.get(&owner)
     }
 
-    /// Whether the transaction has a change of [`Scope::Other`].
-    pub(super) fn is_structural(&self) -> bool {
-        self.0.values().any(|entry| entry.scope == Scope::Other)
+    fn changes_content(&self, except: Option<Owner>) -> bool {
+        self.0.iter().any(|(owner, entry)| entry.scope > Scope::Times && Some(*owner) != except)
     }
 
     pub(super) fn remove(&mut self, owner: Owner) {
@@ -66,11 +80,14 @@ impl PendingChanges {
     pub(super) fn record(&mut self, change: &Change, groups: impl Iterator<Item = Owner>, cache: &Cache) {
         let known = change.inodes.first().and_then(|ino| self.get(owner_of(*ino)));
         if known.is_none_or(|entry| entry.scope < Scope::Other)
-            && let Some((owner, mut new)) = dinode_only(change, cache)
+            && let Some((owner, new)) = dinode_only(change, cache)
         {
-            let (scope, overwritten) = (new.scope, new.overwritten.take());
+            let (scope, overwritten) = (new.scope, new.overwritten.clone());
             let entry = self.0.entry(owner).or_insert(new);
-            entry.scope = entry.scope.max(scope);
+            // A write in place has separate steps for an overwrite and for growth, so a crash could keep only one.
+            let is_mixed =
+                entry.scope.min(scope) == Scope::Content && entry.overwritten.is_some() != overwritten.is_some();
+            entry.scope = if is_mixed { Scope::Other } else { entry.scope.max(scope) };
             entry.overwritten = entry.overwritten.take().or(overwritten);
             entry.is_waived = false;
             return;
@@ -104,16 +121,21 @@ fn dinode_only(change: &Change, cache: &Cache) -> Option<(Owner, PendingChange)>
         return None;
     }
     let has_grown = after.size != size;
+    // Journaled data must not overtake the node's other changes.
+    let is_ordinary = FileKind::from_mode(before.mode.get()) == Some(FileKind::Regular)
+        && before.flags.get() & (flags::JDATA | flags::SYSTEM) == 0;
     let mut overwritten = None;
     if before.height.get() == 0 && (has_grown || new_payload != old_payload) {
         let (old_data, beyond) = old_payload.split_at_checked(usize::try_from(size.get()).ok()?)?;
-        let is_beyond_safe =
-            if has_grown { beyond.iter().fold(0, |any, byte| any | byte) == 0 } else { new_payload.ends_with(beyond) };
-        // A torn write mixes old and new bytes, which only ordinary file data may suffer.
-        let may_tear = FileKind::from_mode(before.mode.get()) == Some(FileKind::Regular)
-            && before.flags.get() & (flags::JDATA | flags::SYSTEM) == 0;
-        overwritten = (!new_payload.starts_with(old_data)).then(|| Arc::from(old_data));
-        if !is_beyond_safe || overwritten.is_some() && !may_tear {
+        let is_safe = if has_grown {
+            new_payload.starts_with(old_data) && beyond.iter().fold(0, |any, byte| any | byte) == 0
+        } else {
+            // A power cut can keep some sectors of a block and lose others.
+            let kept = old_payload.get(old_data.len().min(FIRST_SECTOR_DATA_BYTES)..)?;
+            overwritten = Some(Arc::from(old_data));
+            new_payload.ends_with(kept)
+        };
+        if !is_safe || !is_ordinary {
             return None;
         }
     } else if new_payload != old_payload {

@@ -14,13 +14,9 @@ impl Journal {
         self.state.lock().uncommitted(owner_of(ino), |_| true)
     }
 
-    /// The last uncommitted transaction that changes more than timestamps and file content; 0 if there is none.
-    pub(crate) fn last_structural_change(&self) -> u64 {
-        let state = self.state.lock();
-        if state.running.pending.is_structural() {
-            return state.running.number;
-        }
-        state.sealed.as_ref().filter(|(_, pending)| pending.is_structural()).map_or(0, |(number, _)| *number)
+    /// The last uncommitted transaction that changes more than timestamps; 0 if there is none.
+    pub(crate) fn last_content_change(&self) -> u64 {
+        self.state.lock().last_content_change(None)
     }
 
     /// Looks for the receipt of a change in this journal. Also returns a transaction that includes the result.

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use block::device::{BlockDevice, Durability, Geometry, IoBuf, IoFuture};
-use fs_core::attr::{Capabilities, InodeFlags};
+use fs_core::attr::{Capabilities, InodeFlags, WriteFlags};
 use fs_core::format::block_size::BlockSize;
 use fs_core::fs::{Fs, MountOptions};
 use fs_core::glock::service::{Mode, Name};
@@ -191,7 +191,29 @@ async fn append_to_a_stuffed_file_survives_torn_sectors() {
 #[tokio::test]
 async fn overwrite_of_a_stuffed_file_survives_torn_sectors() {
     for has_payloads in [false, true] {
-        cut_demotions(700, &[(50, 600), (3, 8), (600, 300)], has_payloads).await;
+        cut_demotions(700, &[(50, 230), (3, 8)], has_payloads).await;
+    }
+}
+
+#[tokio::test]
+async fn overwrite_of_a_stuffed_file_is_atomic_if_it_spans_sectors_or_grows_the_file() {
+    let spanning: &[(usize, usize)] = &[(0, 512)];
+    for (size, writes) in [(700, spanning), (700, &[(0, 100), (200, 81)]), (2, &[(0, 3)]), (2, &[(0, 2), (2, 1)])] {
+        let node = Node::new(32 << 20).await;
+        let old = pattern(1, size);
+        let file = node.create(node.fs.root(), "file", &old).await;
+        node.demote(file).await;
+        let (base, mut new) = (node.disk.disk.fork(), old.clone());
+        for &(offset, len) in writes {
+            let data = pattern(2, len);
+            new.splice(offset..new.len().min(offset + len), data.clone());
+            node.fs.write(file, offset as u64, data, WriteFlags::default(), ROOT).await.unwrap();
+        }
+        let events = node.disk.record(node.demote(file)).await;
+        for (cut, seed) in (1..=events.len()).flat_map(|cut| (0..8).map(move |seed| (cut, seed))) {
+            let found = recovered(after_power_cut(&base, &events[..cut], &mut Rng::new(seed)), "file").await;
+            assert!(found == new || found == old && cut < events.len(), "{writes:?}: cut {cut}, seed {seed}");
+        }
     }
 }
 

@@ -170,9 +170,9 @@ impl Fs {
         let thread = self.calling_thread();
         let Some(remote) = self.admit(inodes, Access::Change { thread }, &change).await? else { return Ok(None) };
         let Some(slot) = self.claim_slot() else { return not_shipped(ino, &change, "too many in flight") };
-        if changes_entries {
-            // A node's directory changes become durable in order.
-            journal.flush(journal.last_structural_change()).await?;
+        if !mutant!(ShippedChangeOvertakes) {
+            // The server makes this change durable at once, so it would overtake the node's earlier ones.
+            journal.flush(journal.last_content_change()).await?;
         }
         let began = volume.glocks.contention().now();
         let replied = self
