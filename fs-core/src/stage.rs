@@ -510,9 +510,13 @@ impl<'v> Stage<'v> {
         #[cfg(debug_assertions)]
         let change = self.commit_quota_separately(change).await?;
         let receipt = self.served.as_ref().map(|(served, outcome)| Receipt { id: served.id, outcome: *outcome });
+        let served_inodes = if self.served.is_some() { change.changed_inodes() } else { Vec::new() };
         let number = self.volume.journal.commit_with_receipt(change, receipt).await?;
         if let Some((served, _)) = &self.served {
             served.transaction.set(number).ok();
+            for ino in served_inodes {
+                self.volume.glocks.note_served(Name::inode(ino), number);
+            }
         }
         self.entries.iter().for_each(|entry| self.volume.journal.entry_changes.note(*entry, number));
         if let Some(reservation) = charge {

@@ -83,6 +83,7 @@ pub struct Glocks {
     hold_policy: HoldPolicy,
     pub(crate) routes: Routes,
     pub(crate) watches: Watches,
+    served_commits: served::ServedCommits,
     /// The files that this node has written in deferred mode, with the timestamps that their dinodes still lack.
     pub(crate) pending_timestamps: Mutex<BTreeMap<InodeNo, PendingTimestamp>>,
     inbox: Option<payload::PayloadInbox>,
@@ -124,6 +125,7 @@ impl Glocks {
             hold_policy: HoldPolicy::default(),
             routes: Routes::default(),
             watches: Watches::default(),
+            served_commits: served::ServedCommits::default(),
             pending_timestamps: Mutex::default(),
             inbox: None,
             is_referenced,
@@ -249,7 +251,10 @@ impl Glocks {
             self.put_glock(&glock);
             return Ok(None);
         }
-        self.ensure_grant(GlockGuard::new(self, glock, mode), grant, waits).await
+        match self.ensure_grant(GlockGuard::new(self, glock, mode), grant, waits).await? {
+            Some(guard) => self.after_served_commit(guard).await.map(Some),
+            None => Ok(None),
+        }
     }
 
     /// Takes an exclusive grant for the node, but holds the glock shared among local operations. Those exclude each
@@ -309,7 +314,7 @@ impl Glocks {
         loop {
             let guard = self.enter_queue(name, mode).await?;
             if let Some(guard) = self.ensure_grant(guard, grant, true).await? {
-                return Ok(guard);
+                return self.after_served_commit(guard).await;
             }
             // The conversion was refused, because it would deadlock with a peer's. Unlock, and then request again.
             interrupt::unless_interrupted(self.demote_queue.demote_and_wait(name)).await??;

@@ -54,6 +54,7 @@ impl Glocks {
         if guard.granted() == Mode::Unlocked {
             return Ok(None);
         }
+        let guard = self.after_served_commit(guard).await?;
         let was_glimpsed = {
             let mut state = guard.glock.state.lock();
             // The peer now references the inode.
@@ -72,7 +73,8 @@ impl Glocks {
         let demoted_grant = || {
             let glock = self.find_glock(name)?;
             let state = glock.state.lock();
-            (state.is_demoting && state.granted == Mode::Exclusive).then_some((state.grant_seq, state.works_begun))
+            let is_readable = state.is_demoting && self.is_served_committed(state.served_transaction);
+            (is_readable && state.granted == Mode::Exclusive).then_some((state.grant_seq, state.works_begun))
         };
         let before = demoted_grant()?;
         read().filter(|_| demoted_grant() == Some(before))
@@ -131,7 +133,7 @@ impl Glocks {
     /// # Errors
     /// `Interrupted`.
     pub async fn lock_locally(&self, name: Name) -> Result<GlockGuard<'_>, FsError> {
-        self.lock_as(name, Mode::Exclusive, Mode::Unlocked).await
+        self.enter_queue(name, Mode::Exclusive).await
     }
 
     /// Waits until the lease is valid. No peer can then have held this node's locks, so results obtained under them are

@@ -37,6 +37,8 @@ pub(super) struct GlockState {
     /// Those of them that have needed the current grant exclusively.
     pub(super) changes: u32,
     pub(super) served_run: ServedRun,
+    /// The transaction of the last change for a peer; 0 if there was none.
+    pub(super) served_transaction: u64,
     /// When the last work of a turn has ended.
     pub(super) worked_at: Duration,
     pub(super) waiting: VecDeque<(Mode, oneshot::Sender<()>)>,
@@ -65,6 +67,7 @@ impl GlockState {
             works_begun: 0,
             changes: 0,
             served_run: ServedRun::default(),
+            served_transaction: 0,
             worked_at: Duration::ZERO,
             waiting: VecDeque::new(),
             users: 0,

@@ -1,18 +1,24 @@
 //! Marks an operation as a peer's shipped change, so that the code which also serves local programs can tell.
 //!
 //! As in [`crate::interrupt`], the state is kept in a thread-local variable while the operation is polled.
+//!
+//! A failure of this node undoes such a change until it is committed, and only its requester learns of that. So no
+//! other operation may see it earlier: each holder of an inode glock first waits for the commit. Further changes for
+//! peers do not, because their own replies follow it.
 
 use std::cell::RefCell;
 use std::pin::Pin;
 use std::sync::{Arc, OnceLock};
 
 use parking_lot::Mutex;
+use tokio::sync::watch;
 
 use super::calls::IncomingCall;
 use super::service::{Kind, Mode, Name};
 use super::{GlockGuard, Glocks};
 use crate::error::FsError;
 use crate::format::receipt::{CallId, Outcome};
+use crate::interrupt::unless_interrupted;
 
 /// After this many changes of an inode in a row, a peer has to take the glock.
 const RUN_MAX: u8 = 64;
@@ -102,7 +108,77 @@ impl ServedRun {
     }
 }
 
+/// How far the changes for peers are committed.
+#[derive(Debug, Default)]
+pub(super) struct ServedCommits(watch::Sender<CommitProgress>);
+
+#[derive(Debug, Default)]
+struct CommitProgress {
+    transaction: u64,
+    has_failed: bool,
+}
+
+impl GlockGuard<'_> {
+    /// The transaction that must be committed before a reply shows what the glock protects.
+    pub(crate) fn served_transaction(&self) -> u64 {
+        self.glock.state.lock().served_transaction
+    }
+}
+
 impl Glocks {
+    /// Records that `transaction` changes the inode `name` for a peer. The caller holds that glock, and
+    /// [`Glocks::end_served_commit`] must follow.
+    pub(crate) fn note_served(&self, name: Name, transaction: u64) {
+        if let Some(glock) = self.find_glock(name) {
+            glock.state.lock().served_transaction = transaction;
+        }
+    }
+
+    pub(crate) fn end_served_commit(&self, transaction: u64, has_succeeded: bool) {
+        self.served_commits.0.send_modify(|progress| {
+            if has_succeeded {
+                progress.transaction = progress.transaction.max(transaction);
+            } else {
+                progress.has_failed = true;
+            }
+        });
+    }
+
+    pub(super) fn is_served_committed(&self, transaction: u64) -> bool {
+        transaction == 0 || self.served_commits.0.borrow().transaction >= transaction || mutant!(ServedChangeSeenEarly)
+    }
+
+    /// Returns `guard` once the changes for peers under its glock are committed. It keeps further ones out meanwhile.
+    ///
+    /// # Errors
+    /// `Withdrawn` if the commit has failed; `Interrupted`.
+    pub(super) async fn after_served_commit<'a>(&self, guard: GlockGuard<'a>) -> Result<GlockGuard<'a>, FsError> {
+        let transaction = guard.served_transaction();
+        if self.is_served_committed(transaction) || is_serving() {
+            return Ok(guard);
+        }
+        tracing::debug!(lock = %guard.name(), reason = "a peer's change is not committed yet", "holder waits");
+        let mut progress = self.served_commits.0.subscribe();
+        let ended = async move {
+            progress.wait_for(|it| it.transaction >= transaction || it.has_failed).await.ok();
+        };
+        Box::pin(unless_interrupted(ended)).await?;
+        if self.is_served_committed(transaction) { Ok(guard) } else { Err(FsError::Withdrawn) }
+    }
+
+    /// As [`Glocks::lock_if_granted`] in shared mode, for a peer's call. It does not wait for a commit, so the caller
+    /// must heed [`GlockGuard::served_transaction`].
+    ///
+    /// # Errors
+    /// `Interrupted`.
+    pub(crate) async fn lock_for_call(&self, name: Name) -> Result<Option<GlockGuard<'_>>, FsError> {
+        if !self.has(name, Mode::Shared) {
+            return Ok(None);
+        }
+        let guard = self.enter_queue(name, Mode::Shared).await?;
+        Ok(Some(guard).filter(|guard| guard.granted().covers(Mode::Shared)))
+    }
+
     /// Locks an inode exclusively for a peer's change. The local kernel does not see that change, so its caches are
     /// invalidated as for a demotion. Without `queues`, returns `None` instead of waiting for local operations.
     pub(super) async fn lock_for_peer(&self, name: Name, queues: bool) -> Result<Option<GlockGuard<'_>>, FsError> {

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use zerocopy::{FromBytes, FromZeros};
 
-use super::owner::Owner;
+use super::owner::{Owner, OwnerKind};
 use super::pending::PendingChanges;
 use super::runs::BlockRuns;
 use crate::alloc::rgrps::BitRun;
@@ -99,6 +99,14 @@ pub struct Change {
     pub quota: Vec<SlotChange>,
     /// The inodes whose fsync must commit this change.
     pub inodes: Vec<InodeNo>,
+}
+
+impl Change {
+    /// The inodes whose glocks cover the change.
+    pub(crate) fn changed_inodes(&self) -> Vec<InodeNo> {
+        let owners = self.blocks.values().map(|block| block.owner).filter(|owner| owner.kind() == OwnerKind::INODE);
+        owners.filter_map(|owner| InodeNo::new(owner.number().0)).chain(self.inodes.iter().copied()).collect()
+    }
 }
 
 /// The transaction that operations join, until a log flush seals it.

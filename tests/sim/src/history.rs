@@ -45,7 +45,6 @@ struct State {
     stamps: u32,
     objects: BTreeMap<Object, Vec<Operation>>,
     /// See [`linearize::check`].
-    requested: BTreeMap<Object, Vec<Operation>>,
     loses_after: BTreeMap<Pid, u64>,
     running: Vec<Weak<Entries>>,
     is_lossless: bool,
@@ -102,15 +101,7 @@ impl History {
         for (object, action) in changes {
             let operations = state.objects.entry(*object).or_default();
             call.entries.lock().push((*object, operations.len()));
-            operations.push(Operation {
-                pid,
-                program: 0,
-                start: call.start,
-                end: None,
-                at: call.at,
-                action: *action,
-                is_doomed: false,
-            });
+            operations.push(Operation { pid, program: 0, start: call.start, end: None, at: call.at, action: *action });
         }
         call
     }
@@ -138,17 +129,8 @@ impl History {
         }
     }
 
-    fn note_requested(&self, call: &Call) {
-        let State { objects, requested, sequence, .. } = &mut *self.state.lock();
-        for (object, index) in call.entries.lock().iter() {
-            let change = Operation { end: Some(*sequence + 1), ..objects[object][*index] };
-            requested.entry(*object).or_default().push(change);
-        }
-    }
-
     /// The operation has returned. `actions` replace the changes that it announced.
     pub(super) fn complete(&self, call: Call, actions: &[(Object, Action)]) {
-        self.note_requested(&call);
         self.cancel(&call);
         let Call { pid, program, start, at, .. } = call;
         tracing::debug!(invoked_us = at, "{actions:?}");
@@ -156,8 +138,7 @@ impl History {
         let state = &mut *self.state.lock();
         state.sequence += 1;
         for (object, action) in actions {
-            let operation =
-                Operation { pid, program, start, end: Some(state.sequence), at, action: *action, is_doomed: false };
+            let operation = Operation { pid, program, start, end: Some(state.sequence), at, action: *action };
             state.objects.entry(*object).or_default().push(operation);
         }
         state.loses_after.entry(pid).and_modify(|after| *after = start.max(*after));
@@ -168,8 +149,7 @@ impl History {
         let never = state.loses_after.keys().map(|pid| (*pid, u64::MAX)).collect();
         state.objects.iter().try_for_each(|(object, operations)| {
             let is_kept = state.is_lossless && !matches!(object, Object::MappedPage(_));
-            let requested = state.requested.get(object).map_or(&[][..], Vec::as_slice);
-            linearize::check(operations, requested, if is_kept { &never } else { &state.loses_after })
+            linearize::check(operations, if is_kept { &never } else { &state.loses_after })
                 .map_err(|why| format!("{object:?}: {why}"))
         })
     }

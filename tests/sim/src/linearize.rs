@@ -3,7 +3,7 @@
 //! A change is durable once a node has synced the object, another node has taken its glock, or its own node has
 //! unmounted cleanly. A peer's lookup makes only the changes of its name durable. Until then, a failure of its node can
 //! return the object to any value since the last durable one. A program that outlives the failure must then get no
-//! further result for what it has lost. A node may also see a peer's shipped change, and lose it before its reply.
+//! further result for what it has lost.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 
@@ -141,8 +141,6 @@ pub(super) struct Operation {
     pub(super) end: Option<u64>,
     pub(super) at: Micros,
     pub(super) action: Action,
-    /// A peer's change that this process has executed, and has lost in its failure.
-    pub(super) is_doomed: bool,
 }
 
 impl Operation {
@@ -156,8 +154,6 @@ struct State {
     value: Value,
     /// The process with unsynced changes, and the earlier values that its failure can restore.
     dirty: Option<(Pid, BTreeMap<Value, Loss>)>,
-    /// Those changes include a doomed one, so the failure must restore one of the values.
-    is_doomed: bool,
     /// The losses that have happened.
     losses: BTreeSet<Loss>,
 }
@@ -185,12 +181,7 @@ struct Search<'a> {
 
 /// `loses_after` gives for each process the last invocation of an operation that succeeded. It had a lease afterwards,
 /// so no operation that returned earlier can have seen its changes undone.
-/// `requested` has the changes that the returned operations have tried, whatever their results were.
-pub(super) fn check(
-    operations: &[Operation],
-    requested: &[Operation],
-    loses_after: &BTreeMap<Pid, u64>,
-) -> Result<(), String> {
+pub(super) fn check(operations: &[Operation], loses_after: &BTreeMap<Pid, u64>) -> Result<(), String> {
     // A write that has not returned need not take effect. Those that nothing reads multiply the orders to try.
     let is_read =
         |stamp| operations.iter().any(|it| [Action::Read(stamp), Action::Glimpse(stamp)].contains(&it.action));
@@ -199,32 +190,7 @@ pub(super) fn check(
     if required.len() < operations.len() && find_order(&required, loses_after).is_ok() {
         return Ok(());
     }
-    let mut result = find_order(operations, loses_after);
-    let unreturned: Vec<_> = operations.iter().copied().filter(|it| it.end.is_none()).collect();
-    let mut extended = operations.to_vec();
-    // Changes that have not returned come last, because they can be anywhere in the order.
-    for changes in [requested, &unreturned] {
-        if result.is_ok() {
-            break;
-        }
-        let before = extended.len();
-        extended.extend(changes.iter().flat_map(|change| doomed_executions(change, operations, loses_after)));
-        if extended.len() > before {
-            result = find_order(&extended, loses_after);
-        }
-    }
-    result
-}
-
-/// The executions of `change` by each peer that has failed during it, and may have seen it.
-fn doomed_executions(change: &Operation, operations: &[Operation], loses_after: &BTreeMap<Pid, u64>) -> Vec<Operation> {
-    let may_have_served = |(&pid, &last): (&Pid, &u64)| {
-        let mut own = operations.iter().filter(|it| it.pid == pid && it.end.is_some());
-        let was_running = own.any(|it| it.start < change.deadline() && it.deadline() > change.start);
-        let may_have = pid != change.pid && change.action.is_change() && last < change.deadline() && was_running;
-        may_have.then_some(Operation { pid, program: 0, end: None, is_doomed: true, ..*change })
-    };
-    loses_after.iter().filter_map(may_have_served).collect()
+    find_order(operations, loses_after)
 }
 
 fn find_order(operations: &[Operation], loses_after: &BTreeMap<Pid, u64>) -> Result<(), String> {
@@ -258,8 +224,7 @@ impl Search<'_> {
             return false;
         }
         let candidates = (first..self.operations.len())
-            .filter(|&index| !self.is_done[index] && self.operations[index].start < deadline)
-            .filter(|&index| !self.is_pointless(&self.operations[index], first));
+            .filter(|&index| !self.is_done[index] && self.operations[index].start < deadline);
         let mut steps: Vec<(usize, State)> =
             candidates.flat_map(|index| self.step(state, index).into_iter().map(move |next| (index, next))).collect();
         if self.is_needed(state.value[0], first) {
@@ -289,11 +254,6 @@ impl Search<'_> {
         self.operations.iter().zip(&self.is_done).skip(first).filter(|it| !*it.1).map(|it| *it.0)
     }
 
-    /// Whether `operation` is a doomed execution that its process can no longer see.
-    fn is_pointless(&self, operation: &Operation, first: usize) -> bool {
-        operation.is_doomed && !self.remaining(first).any(|it| it.pid == operation.pid && it.end.is_some())
-    }
-
     /// Whether a remaining operation reads `stamp`, and none can write it again.
     fn is_needed(&self, stamp: u32, first: usize) -> bool {
         let remaining = || self.remaining(first);
@@ -313,28 +273,20 @@ impl Search<'_> {
             } else if let Action::Lookup { name, .. } = action {
                 let mut kept = earlier.clone();
                 kept.retain(|value, _| value[name] == state.value[name]);
-                if kept.is_empty() && state.is_doomed {
-                    before.clear();
-                } else {
-                    before[0].dirty = (!kept.is_empty()).then_some((*owner, kept));
-                }
-            }
-            if state.is_doomed && action.takes_glock() {
-                before.clear();
+                before[0].dirty = (!kept.is_empty()).then_some((*owner, kept));
             }
             if self.loses_after[owner] < operation.deadline() {
                 before.extend(earlier.iter().map(|(value, loss)| {
                     let losses = state.losses.iter().chain([loss]).filter(|loss| loss.0 != 0).copied().collect();
-                    State { value: *value, dirty: None, is_doomed: false, losses }
+                    State { value: *value, dirty: None, losses }
                 }));
             }
         }
-        let apply = |State { value: old, mut dirty, is_doomed, losses }| {
-            let value = action.apply(old).filter(|_| !(is_doomed && action == Action::Sync))?;
+        let apply = |State { value: old, mut dirty, losses }| {
+            let value = action.apply(old)?;
             if action == Action::Sync {
                 dirty = None;
             } else if action.is_change()
-                && !is_doomed
                 && self.loses_after[&pid] != u64::MAX
                 && operation.deadline() > self.durable_before[&pid]
             {
@@ -346,7 +298,7 @@ impl Search<'_> {
                         (program, std::array::from_fn(|name| is_own(name) && restored[name] != value[name]));
                 }
             }
-            Some(State { value, dirty, is_doomed: is_doomed || operation.is_doomed, losses })
+            Some(State { value, dirty, losses })
         };
         before.into_iter().filter(|state| !state.has_lost(&operation)).filter_map(apply).collect()
     }
@@ -366,18 +318,15 @@ mod tests {
             end: (end > 0).then_some(end),
             at: 0,
             action,
-            is_doomed: false,
         };
         let loses_after = BTreeMap::from([(1, fails_after), (2, u64::MAX), (3, u64::MAX)]);
-        check(&operations.iter().map(operation).collect::<Vec<_>>(), &[], &loses_after).is_ok()
+        check(&operations.iter().map(operation).collect::<Vec<_>>(), &loses_after).is_ok()
     }
 
     #[test]
-    fn a_server_may_lose_a_change_that_it_has_seen_only_if_that_has_not_returned() {
+    fn a_peers_change_that_a_node_has_seen_survives_the_failure_of_that_node() {
         let history = |end| [(1, 1, 2, Read(0)), (2, 3, end, Write(7)), (1, 5, 6, Read(7)), (3, 8, 9, Read(0))];
-        assert!(is_accepted(5, &history(0)));
-        assert!(!is_accepted(5, &history(4)));
-        assert!(is_accepted(5, &history(0)[1..]), "the server need not have used the object before");
+        assert!(!is_accepted(5, &history(0)) && !is_accepted(5, &history(10)));
     }
 
     #[test]
@@ -398,27 +347,19 @@ mod tests {
     #[test]
     fn a_program_must_not_see_the_loss_of_its_own_write() {
         let is_accepted = |program| {
-            let write =
-                Operation { pid: 1, program: 7, start: 1, end: Some(2), at: 0, action: Write(5), is_doomed: false };
-            let read = Operation { pid: 2, program, start: 3, end: Some(4), at: 0, action: Read(0), is_doomed: false };
-            check(&[write, read], &[], &BTreeMap::from([(1, 1), (2, 3)])).is_ok()
+            let write = Operation { pid: 1, program: 7, start: 1, end: Some(2), at: 0, action: Write(5) };
+            let read = Operation { pid: 2, program, start: 3, end: Some(4), at: 0, action: Read(0) };
+            check(&[write, read], &BTreeMap::from([(1, 1), (2, 3)])).is_ok()
         };
         assert!(is_accepted(8) && !is_accepted(7));
     }
 
     #[test]
     fn two_failures_can_undo_two_writes() {
-        let write = |pid, start, stamp| Operation {
-            pid,
-            program: 0,
-            start,
-            end: Some(start + 1),
-            at: 0,
-            action: Write(stamp),
-            is_doomed: false,
-        };
+        let write =
+            |pid, start, stamp| Operation { pid, program: 0, start, end: Some(start + 1), at: 0, action: Write(stamp) };
         let operations = [write(1, 1, 7), write(2, 3, 8), Operation { action: Read(0), ..write(3, 5, 0) }];
-        assert_eq!(check(&operations, &[], &BTreeMap::from([(1, 1), (2, 3), (3, 5)])), Ok(()));
+        assert_eq!(check(&operations, &BTreeMap::from([(1, 1), (2, 3), (3, 5)])), Ok(()));
     }
 
     #[test]

@@ -37,7 +37,7 @@ fn play<F: Future<Output = Verdict> + Send>(
     let mut rng = Rng::new(1);
     let plan = Plan {
         scenario: Scenario::Mixed,
-        machines: 2,
+        machines: 3,
         fencing,
         has_small_blocks: false,
         dead_after_ms: 1000,
@@ -153,6 +153,94 @@ pub fn crash_after_a_lookup() -> Option<String> {
         require(is_listed().await && !fs.holds_glock(dir), "nothing is shipped")?;
         inject(&pair.sim, Fault::Kill, 0, 0);
         require(is_listed().await, "a survivor has seen a name that is lost")
+    })
+}
+
+/// A program on the server polls a file or a name while the requester changes it. The server fails as soon as the
+/// program has seen the change, and so does the requester, which therefore does not repeat it.
+#[must_use]
+pub fn crash_after_a_change_was_seen(is_name: bool) -> Option<String> {
+    play(Fencing::Reservation, async move |pair| {
+        let witness = Node::mount(&pair.sim, 2).await;
+        let (fs, file, dir) = (Arc::clone(&pair.requester.fs), pair.requester.file, pair.dir());
+        let is_changed = async |node: &Node| {
+            if is_name { node.fs.lookup(dir, b"new").await.is_ok() } else { Pair::size_at(node).await > 0 }
+        };
+        pair.take_turns().await;
+        pair.requester.process.clock.spawn(async move {
+            if is_name {
+                fs.mknod(dir, b"new", 0o100_644, (0, 0), ROOT).await.ok();
+            } else {
+                fs.write(file, 0, vec![1], APPEND, ROOT).await.ok();
+            }
+        });
+        while !is_changed(&pair.server).await {
+            pair.sim.sleep(20).await;
+        }
+        require(!pair.requester.fs.holds_glock(if is_name { dir } else { file }), "nothing is shipped")?;
+        inject(&pair.sim, Fault::Kill, 0, 0);
+        inject(&pair.sim, Fault::Kill, 1, 0);
+        require(is_changed(&witness).await, "a program has seen a change that is undone")
+    })
+}
+
+/// The two changes of [`crash_after_two_changes`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Sequence {
+    /// An append without an allocation to the node's own file, and a shipped unlink.
+    AppendAndUnlink,
+    /// The creation of a file, and a shipped append.
+    CreateAndAppend,
+    /// The same, and an overwrite of a small file that the peer then reads.
+    CreateAndOverwrite,
+    /// The same, and an append to a small journaled file that the peer then reads.
+    CreateAndJournal,
+}
+
+/// A node fails after two unsynced changes, of which its peer has seen the second. The first must have survived.
+#[must_use]
+pub fn crash_after_two_changes(sequence: Sequence) -> Option<String> {
+    play(Fencing::Reservation, async move |pair| {
+        let Pair { server, requester, .. } = &pair;
+        let (fs, own_dir) = (&requester.fs, requester.directories[1]);
+        let create = async |name| fs.mknod(own_dir, name, 0o100_644, (0, 0), ROOT).await.unwrap().ino;
+        let small = create(b"small").await;
+        if sequence == Sequence::CreateAndJournal {
+            let flag = InodeFlags::JOURNALED;
+            fs.set_flags(small, flag, flag, ROOT, Capabilities::ALL).await.unwrap();
+        }
+        requester.write(small, None, b"old".to_vec()).await;
+        server.create(b"job").await;
+        // The demotion takes the file out of the log, so that the next one can write it in place.
+        server.fs.lookup(own_dir, b"small").await.unwrap();
+        let read_small = async || server.fs.read(small, 0, 10).await.unwrap().to_vec();
+        read_small().await;
+        pair.take_turns().await;
+        fs.sync().await.unwrap();
+        let shipped_before = pair.shipped();
+        if sequence == Sequence::AppendAndUnlink {
+            requester.write(small, None, b"er".to_vec()).await;
+            fs.unlink(pair.dir(), b"job").await.unwrap();
+        } else {
+            create(b"first").await;
+            match sequence {
+                Sequence::CreateAndAppend => _ = pair.append(b"first", ROOT).await.unwrap(),
+                Sequence::CreateAndOverwrite => requester.write(small, Some(0), b"new".to_vec()).await,
+                _ => requester.write(small, None, b"er".to_vec()).await,
+            }
+        }
+        if matches!(sequence, Sequence::CreateAndOverwrite | Sequence::CreateAndJournal) {
+            require(read_small().await != b"old", "the peer does not see the change")?;
+        } else {
+            require(pair.shipped() > shipped_before, "nothing is shipped")?;
+        }
+        inject(&pair.sim, Fault::Kill, 1, 0);
+        let has_first = match sequence {
+            Sequence::AppendAndUnlink => read_small().await == b"older",
+            _ => server.fs.lookup(own_dir, b"first").await.is_ok(),
+        };
+        require(has_first, "the second change has overtaken the first")
     })
 }
 

@@ -1,12 +1,18 @@
 //! Shipped operations: scripted failures at each step, the rules of local calls, and the mutants that they detect.
 
-use lunfs_sim::shipping::{self, Failure, fault_during_a_change};
+use lunfs_sim::shipping::{self, Failure, Sequence, crash_after_two_changes, fault_during_a_change};
 use test_kit::witnesses::{Detector, seed_of};
 
 type Script = fn() -> Option<String>;
 
-const SCRIPTS: [(&str, Script); 8] = [
+const SCRIPTS: [(&str, Script); 14] = [
     ("crash after a lookup", shipping::crash_after_a_lookup),
+    ("crash after an append was seen", || shipping::crash_after_a_change_was_seen(false)),
+    ("crash after a name was seen", || shipping::crash_after_a_change_was_seen(true)),
+    ("order of append and unlink", || crash_after_two_changes(Sequence::AppendAndUnlink)),
+    ("order of create and append", || crash_after_two_changes(Sequence::CreateAndAppend)),
+    ("order of create and overwrite", || crash_after_two_changes(Sequence::CreateAndOverwrite)),
+    ("order of create and journaled append", || crash_after_two_changes(Sequence::CreateAndJournal)),
     ("unlink after a lookup", shipping::unlink_after_a_lookup),
     ("write into a cached hole", shipping::write_into_a_cached_hole),
     ("open for each append", shipping::open_for_each_append),

@@ -6,6 +6,8 @@
 //! Invariants
 //! * A reply depends on no uncommitted change of a directory entry, and a change is durable before its reply. The
 //!   failure of the server therefore undoes nothing that a requester was told. Attributes are those of a glimpse.
+//! * No other operation, local or of a peer, sees a change before its commit (`glock/served.rs`).
+//! * The requester's earlier changes are durable before it ships one, except for timestamps and overwritten blocks.
 //! * A change is one transaction, which includes its *receipt*. A requester that gets no reply looks for the receipt,
 //!   and repeats the change only if there is none. It reuses the receipt's slot only after that. If its mount ends
 //!   first, the host's next mount looks for the receipt.

@@ -96,7 +96,7 @@ impl Fs {
 
     /// Whether this node holds the glock of `ino` in `mode`, after a demotion in progress.
     async fn holds(&self, ino: InodeNo, mode: Mode) -> Result<bool, FsError> {
-        let guard = self.bounded(self.volume.glocks.lock_if_granted(Name::inode(ino), Mode::Shared)).await?;
+        let guard = self.bounded(self.volume.glocks.lock_for_call(Name::inode(ino))).await?;
         Ok(guard.is_some_and(|guard| guard.granted().covers(mode)))
     }
 
@@ -144,8 +144,10 @@ impl Fs {
         let last_change_of = |name: &[u8]| journal.entry_changes.last(EntryHash::of(ino, name));
         Ok(match query {
             Query::Getattr => {
-                let (_guard, dinode) = volume.lock_inode(ino, Mode::Shared).await?;
-                (Reply::Bytes(glimpse::encode(volume, &dinode)), 0)
+                let Some(guard) = volume.glocks.lock_for_call(Name::inode(ino)).await? else {
+                    return Ok((Reply::Moved, 0));
+                };
+                (Reply::Bytes(glimpse::encode(volume, &volume.dinode(ino).await?)), guard.served_transaction())
             }
             Query::Getxattr(name) => {
                 let reply = match ops::xattrs::getxattr(volume, ino, name).await {
@@ -155,7 +157,10 @@ impl Fs {
                 };
                 (reply, journal.entry_changes.last(EntryHash::of_attributes(ino)))
             }
-            Query::Lookup(name) => (self.look_up(ino, name).await?, last_change_of(name)),
+            Query::Lookup(name) => {
+                let (reply, of_attributes) = self.look_up(ino, name).await?;
+                (reply, last_change_of(name).max(of_attributes))
+            }
             Query::Links(names) => {
                 let links = ops::lookup::links(volume, ino, &names).await?;
                 (Reply::Links(links), names.into_iter().map(last_change_of).max().unwrap_or(0))
@@ -190,21 +195,25 @@ impl Fs {
         Ok(entries)
     }
 
-    async fn look_up(&self, parent: InodeNo, name: &[u8]) -> Result<Reply, FsError> {
+    /// Also returns the transaction on which the attributes in the reply depend.
+    async fn look_up(&self, parent: InodeNo, name: &[u8]) -> Result<(Reply, u64), FsError> {
         let volume = &self.volume;
-        let (_guard, dir) = volume.lock_inode(parent, Mode::Shared).await?;
+        let Some(_guard) = volume.glocks.lock_for_call(Name::inode(parent)).await? else {
+            return Ok((Reply::Moved, 0));
+        };
+        let dir = volume.dinode(parent).await?;
         check_directory(&dir)?;
         let link = match find(volume, &dir, name).await {
-            Err(FsError::NotFound) => return Ok(Reply::NotFound),
+            Err(FsError::NotFound) => return Ok((Reply::NotFound, 0)),
             found => found?,
         };
-        let Some(guard) = volume.glocks.lock_if_granted(Name::inode(link.ino), Mode::Shared).await? else {
-            return Ok(Reply::Entry { link, stat: Vec::new() });
+        let Some(guard) = volume.glocks.lock_for_call(Name::inode(link.ino)).await? else {
+            return Ok((Reply::Entry { link, stat: Vec::new() }, 0));
         };
         let dinode = volume.dinode(link.ino).await?;
         check_target(&link, &dinode)?;
         guard.mark_known_to_peer();
-        Ok(Reply::Entry { link, stat: glimpse::encode(volume, &dinode) })
+        Ok((Reply::Entry { link, stat: glimpse::encode(volume, &dinode) }, guard.served_transaction()))
     }
 
     async fn apply(
@@ -239,9 +248,10 @@ impl Fs {
             return self.reply_or_refusal(self.confirm_failure(&inodes, result).await);
         };
         self.handle_error(&result);
-        let Some(transaction) = served.transaction.get() else { return Reply::Unknown };
-        let transaction = if mutant!(ShippedChangeBeforeCommit) { 0 } else { *transaction };
-        let committed = volume.journal.flush_in_group(transaction).await;
+        let Some(&transaction) = served.transaction.get() else { return Reply::Unknown };
+        let committed =
+            volume.journal.flush_in_group(if mutant!(ShippedChangeBeforeCommit) { 0 } else { transaction }).await;
+        volume.glocks.end_served_commit(transaction, committed.is_ok());
         self.handle_error(&committed);
         if committed.is_ok() { Reply::Done(*outcome) } else { Reply::Unknown }
     }
