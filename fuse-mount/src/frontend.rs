@@ -122,6 +122,13 @@ impl Frontend for FuseFrontend {
         }
     }
 
+    fn on_reverted(&self) {
+        // The ledger lacks all that the programs have done since the snapshot.
+        if let Some(ledger) = self.durable.lock().1.as_ref() {
+            ledger.set(takeover::HeaderField::IsIncomplete, 1);
+        }
+    }
+
     fn cache_pages(&self, inode: u64, range_bytes: Range<u64>) {
         self.cache.cache_pages(self.cache.node_of(inode), range_bytes);
     }

@@ -162,6 +162,13 @@ impl SlotLineage {
         lineage
     }
 
+    /// Whether the slot has had a later heartbeat of the incarnation in `mark`.
+    pub(crate) fn is_beyond(&self, mark: Mark) -> bool {
+        // An owner that only the register shows has no known heartbeat.
+        let is_later = |sequence| sequence > mark.sequence && sequence != u64::MAX;
+        self.owners.iter().any(|owner| owner.nonce == mark.node.nonce.0 && is_later(owner.sequence.get()))
+    }
+
     /// False if the disk is older than `mark`, or has diverged from the disk that held it. `mark` must belong to this
     /// slot.
     pub(crate) fn holds(&self, mark: Mark) -> bool {

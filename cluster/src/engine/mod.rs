@@ -215,7 +215,7 @@ impl Engine {
 
     /// Handles an input. It never blocks or reads a clock: `now` comes from the caller and must not decrease.
     pub fn handle(&mut self, input: Input, now: Tick) {
-        if self.is_disk_outdated() {
+        if self.has_abandoned_disk() {
             return;
         }
         self.recorder.now = now;
@@ -352,7 +352,7 @@ impl Engine {
 
     /// Does the work that the time or the last input has made due.
     fn advance(&mut self, now: Tick) {
-        if self.is_disk_outdated() {
+        if self.has_abandoned_disk() {
             return;
         }
         self.advance_resume(now);

@@ -304,9 +304,7 @@ impl<'a> GuardianDriver<'a> {
     /// The inodes that may have cached attributes, and those among them that may have pages in use.
     fn cached_inodes(&mut self) -> (Vec<FuseNodeId>, Vec<FuseNodeId>) {
         if self.ledger.map_new_chunks().is_err() || !self.ledger.is_complete() {
-            tracing::error!(
-                "cannot list all cached inodes for lack of memory; programs on this mount may see stale data"
-            );
+            tracing::error!("cannot list all cached inodes; programs on this mount may see stale data");
             self.events.push_back(GuardianEvent::InDoubt);
         }
         let (all, open) = listed_inodes(&self.ledger);
@@ -321,7 +319,7 @@ impl<'a> GuardianDriver<'a> {
         let is_restart = ending == Ending::Restart;
         let began = Instant::now();
         if !ledger.is_complete() {
-            return Err(io::Error::other("the daemon was short of memory"));
+            return Err(io::Error::other("the daemon was short of memory, or the machine has gone back in time"));
         }
         while may_use_connection(self.pid, ending) {
             if began.elapsed() > READERS_EXIT_MAX {

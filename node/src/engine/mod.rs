@@ -143,6 +143,12 @@ impl Node {
         self.membership.verify_continuity(inherited, is_writer);
     }
 
+    /// See [`Engine::check_for_revert`].
+    pub(crate) fn check_for_revert(&mut self, node: cluster::id::NodeId, slot: &[u8], now: Tick) {
+        self.membership.check_for_revert(node, slot);
+        self.process_outputs(now);
+    }
+
     /// See [`Engine::announce`].
     pub(crate) const fn announce(&mut self, fences: cluster::area::descriptor::Fences, is_set: bool) {
         self.membership.announce(fences, is_set);

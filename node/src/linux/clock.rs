@@ -78,4 +78,8 @@ impl platform::Clock for TokioClock {
     fn env(&self) -> Arc<dyn Env> {
         Arc::new(Clock)
     }
+
+    fn pauses(&self) -> u64 {
+        super::pauses::count()
+    }
 }

@@ -17,7 +17,7 @@ use super::fence::FencingOptions;
 use super::fence::reserve::ConflictRetry;
 use super::in_flight::NotedDevice;
 use super::layers::DeviceStack;
-use super::{clones, member, non_member, progress, waiting};
+use super::{clones, member, non_member, progress, reverts, waiting};
 use crate::error::{MountError, REPAIR_NODE_PREFIX};
 use crate::runtime::member::Settings;
 use crate::runtime::{ClusterNode, Frontend, JoinError, Terms};
@@ -162,8 +162,10 @@ impl ClusterNode {
         };
         let name = identity.name.clone().unwrap_or_else(host_name);
         let settings = Settings { area: area.clone(), name, port: identity.port, addresses, is_sole: is_single_node };
-        let (platform, fencer) = member::platform(clones::own_host(&settings).await?, &settings, fencing, setup)
-            .map_err(MountError::system("joining the cluster"))?;
+        let host = clones::own_host(&settings).await?;
+        reverts::refuse_beside_original(&area, host).await?;
+        let (platform, fencer) =
+            member::platform(host, &settings, fencing, setup).map_err(MountError::system("joining the cluster"))?;
         // A daemon that replaces another one joins beside a twin, because programs depend on the mount.
         if !is_successor {
             tokio::select! {

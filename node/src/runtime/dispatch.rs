@@ -121,6 +121,11 @@ impl Core {
                         self.durable.note_heartbeat(mark);
                     }
                     self.handle(member, LifecycleEvent::Failed(StopCause::RolledBack));
+                } else if member.inspect(|node| node.membership().is_reverted()) {
+                    // The node's later commits may have overwritten the last one that it knows.
+                    self.durable.forget_commit();
+                    self.frontend.on_reverted();
+                    self.handle(member, LifecycleEvent::Failed(StopCause::Reverted));
                 }
                 LifecycleEvent::Left
             }
@@ -354,6 +359,13 @@ fn log_stop(cause: StopCause) {
             );
         }
         StopCause::RolledBack => return tracing::error!("this node has stopped, because the device {ROLLED_BACK}"),
+        StopCause::Reverted => {
+            return tracing::error!(
+                "this node has stopped, because its machine has gone back in time: it was reverted to a snapshot, \
+                 resumed from an old saved state or cloned with its memory. The volume is mounted again; restart its \
+                 programs. Writes that were in flight at the snapshot may have been repeated, so run: lunfs scrub"
+            );
+        }
         StopCause::Withdrawn { remounts: true } => {
             return tracing::info!(
                 "node withdrew after a device failure; a new daemon will take over when the device works again"

@@ -87,6 +87,13 @@ impl DurableTracker {
         self.frontend.on_durable(*last.insert(Durable { heartbeat, commit }));
     }
 
+    pub(super) fn forget_commit(&self) {
+        if let Some(last) = self.last.lock().as_mut() {
+            last.commit = None;
+            self.frontend.on_durable(*last);
+        }
+    }
+
     /// The node's journal has written `header` durably.
     pub(super) fn note_commit(&self, offset_bytes: u64, header: &[u8], closes_journal: bool) {
         if let Some(last) = self.last.lock().as_mut() {

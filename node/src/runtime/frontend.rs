@@ -38,6 +38,9 @@ pub trait Frontend: Send + Sync + 'static {
     /// The node has written a newer heartbeat or commit. Must not block.
     #[doc(hidden)]
     fn on_durable(&self, _durable: Durable) {}
+    /// The machine has gone back in time, so no open file may continue under the next node. Must not block.
+    #[doc(hidden)]
+    fn on_reverted(&self) {}
     /// The frontend is about to cache a range of an inode, whose glock the caller holds.
     fn cache_pages(&self, _inode: u64, _range_bytes: Range<u64>) {}
     /// Whether the frontend may have cached pages of an inode.

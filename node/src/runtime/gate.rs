@@ -42,6 +42,9 @@ struct State {
     /// When one of them last failed. It may still reach the disk.
     failed_at: Option<Tick>,
     renewals: u64,
+    /// The last result of [`Clock::pauses`], and the value of `renewals` for which writes wait after that pause.
+    pauses: u64,
+    writes_from: u64,
     /// The first failed heartbeat since the last renewal.
     failing_since: Option<Tick>,
     /// `renewals` when a request was last retried.
@@ -65,6 +68,7 @@ impl Gate {
 
     /// Opens the gate until `until`. A time in the past closes it.
     pub(crate) fn open_until(&self, until: Tick) {
+        self.note_pauses();
         {
             let mut state = self.state.lock();
             state.open_until = until;
@@ -74,6 +78,16 @@ impl Gate {
             }
         }
         self.changed.notify_waiters();
+    }
+
+    /// After a pause, the lease says nothing until a new heartbeat has confirmed it.
+    fn note_pauses(&self) {
+        let pauses = self.clock.pauses();
+        let mut state = self.state.lock();
+        if pauses > state.pauses {
+            // The next renewal may be that of a heartbeat from before the pause.
+            (state.pauses, state.writes_from) = (pauses, state.renewals + 2);
+        }
     }
 
     pub(super) fn set_limits(&self, drain: Duration, stall: Duration) {
@@ -199,10 +213,12 @@ impl Gate {
         operation: Operation,
         request: impl Future<Output = Result<T, DeviceError>>,
     ) -> Result<T, DeviceError> {
+        self.note_pauses();
         // Counted in the same step as passing, so that `drained` cannot miss the request.
         self.pass(operation, |state| {
-            state.in_flight += 1;
-            true
+            let is_confirmed = state.renewals >= state.writes_from;
+            state.in_flight += usize::from(is_confirmed);
+            is_confirmed
         })
         .await?;
         let mut in_flight = InFlightGuard { gate: self, has_succeeded: false };
@@ -296,6 +312,7 @@ mod tests {
     use block::mem::MemDevice;
     use cluster::id::Span;
     use futures_util::FutureExt;
+    use futures_util::future::BoxFuture;
 
     use super::*;
     use crate::linux::clock::{self, now};
@@ -325,5 +342,49 @@ mod tests {
         gate.close_for_good();
         assert!(matches!(waits.await, Err(DeviceError::Closed { .. })));
         gate.drained(Duration::ZERO).await;
+    }
+
+    #[derive(Debug)]
+    struct PausingClock(Arc<dyn Clock>, AtomicU64);
+
+    impl Clock for PausingClock {
+        fn now(&self) -> Tick {
+            self.0.now()
+        }
+
+        fn unix_at_zero(&self) -> Tick {
+            self.0.unix_at_zero()
+        }
+
+        fn sleep(&self, duration: Duration) -> BoxFuture<'static, ()> {
+            self.0.sleep(duration)
+        }
+
+        fn spawn_boxed(&self, task: BoxFuture<'static, ()>) {
+            self.0.spawn_boxed(task);
+        }
+
+        fn env(&self) -> Arc<dyn fs_core::env::Env> {
+            self.0.env()
+        }
+
+        fn pauses(&self) -> u64 {
+            self.1.load(Ordering::Relaxed)
+        }
+    }
+
+    #[tokio::test]
+    async fn after_a_pause_writes_wait_for_a_heartbeat_that_began_later() {
+        let clock = Arc::new(PausingClock(clock::current(), AtomicU64::new(0)));
+        let gate = Gate::new(Arc::<PausingClock>::clone(&clock));
+        let renew = || gate.open_until(now().after(Span::ms(60_000)));
+        renew();
+        clock.1.store(1, Ordering::Relaxed);
+        let mut write = Box::pin(gate.run_write(Operation::Write, async { Ok(()) }));
+        for _ in 0..2 {
+            assert!((&mut write).now_or_never().is_none());
+            renew();
+        }
+        assert!(write.now_or_never().is_some());
     }
 }

@@ -74,6 +74,8 @@ pub(super) enum StopCause {
     DeviceFailing,
     /// The disk lacks a heartbeat that it had acknowledged.
     RolledBack,
+    /// The disk has a heartbeat that this process has yet to write.
+    Reverted,
     /// Peers may be about to evict the node, and the frontend still has cached pages.
     PagesBlocked,
     Withdrawn {

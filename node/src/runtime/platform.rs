@@ -50,6 +50,12 @@ pub trait Clock: std::fmt::Debug + Send + Sync + 'static {
     fn spawn_boxed(&self, task: BoxFuture<'static, ()>);
     /// The clock and timers for the filesystem.
     fn env(&self) -> Arc<dyn Env>;
+    /// The number of known *pauses*, during which the machine and [`Clock::now`] have stood still. Its lease may have
+    /// ended in one, or it may have been reverted to a snapshot. Call it directly before each write to the disk.
+    #[doc(hidden)]
+    fn pauses(&self) -> u64 {
+        0
+    }
 }
 
 impl dyn Clock {
@@ -155,6 +161,10 @@ pub trait Fencer: Any + Send + Sync {
     fn is_watchdog_disarmed(&self) -> bool;
     /// If this host has just booted: how much longer its peers may take to boot as well.
     fn boot_grace(&self) -> Option<Duration>;
+
+    /// The machine was reverted to a snapshot, or is a clone of a machine that may still run.
+    #[doc(hidden)]
+    fn on_reverted(&self) {}
 
     /// If this host has just booted: how long a mount that begins now waits for late peers and networks.
     #[doc(hidden)]

@@ -141,6 +141,50 @@ fn running_daemons_stop_at_a_rollback_and_the_disk_mounts_again_afterwards() {
     again.umount();
 }
 
+/// Writes the heartbeats that a later state of the node `name` would write, until `is_done`.
+fn continue_heartbeats(image: &Path, name: &str, is_done: impl Fn() -> bool) {
+    let device = block::open(image, block::OpenOptions::default()).unwrap();
+    node::admin::runtime().unwrap().block_on(async {
+        let area = node::linux::find_area(&device).await.unwrap();
+        let slots = area.survey().await.unwrap().slots;
+        let mut heartbeats = slots.into_iter().filter_map(|slot| Some((slot.number, slot.beat.record.ok()?)));
+        let (slot, mut heartbeat) = heartbeats.find(|(_, heartbeat)| heartbeat.person.name == name).unwrap();
+        let offset = area.header().layout.slot(slot);
+        while !is_done() {
+            heartbeat.sequence += 100;
+            area.write(offset, &heartbeat.encode(&area.header().seal, offset)).await.unwrap();
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+    });
+}
+
+#[test]
+fn a_node_that_has_gone_back_in_time_stops_and_rejoins_only_without_its_original() {
+    let array = Array::new("snapshot-memory");
+    let image = array.volume.image();
+    let [reverted, peer] = ["reverted", "peer"].map(|node| array.mount(image, node));
+    write(&reverted, "synced");
+    let old = File::options().write(true).open(reverted.path("orders")).unwrap();
+    let (daemon, peer_daemon) = (daemon_at(reverted.dir()), daemon_at(peer.dir()));
+    std::thread::scope(|scope| {
+        let (_running, ended) = std::sync::mpsc::channel::<()>();
+        let is_done = move || ended.try_recv() == Err(std::sync::mpsc::TryRecvError::Disconnected);
+        scope.spawn(move || continue_heartbeats(image, "reverted", is_done));
+        until("the daemon has stopped", WAIT_MAX, || matches!(process_state(daemon), None | Some('Z')));
+        assert!(array.refusal(image, "rw").contains("is a clone of the running node reverted"));
+        assert!(fs::read(reverted.path("orders")).is_err());
+    });
+    assert!(old.set_len(0).is_err());
+    drop(old);
+    until("the node has rejoined", WAIT_MAX, || fs::read(reverted.path("orders")).is_ok());
+    assert_eq!((read(&reverted), daemon_at(peer.dir())), ("synced".to_owned(), peer_daemon));
+    write(&peer, "later");
+    assert_eq!(read(&reverted), "later");
+    run(need::lunfs(), ["umount".as_ref(), reverted.dir().as_os_str()]);
+    peer.umount();
+    array.volume.assert_clean();
+}
+
 #[test]
 fn a_snapshot_is_refused_while_a_member_replies_and_mounts_once_none_does() {
     let array = Array::new("snapshot-members");

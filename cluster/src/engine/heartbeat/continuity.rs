@@ -3,6 +3,9 @@
 //!
 //! A heartbeat overwrites the evidence, so a member reads its slot first. If the rollback falls between that read and
 //! the write, the marks of the peers still show it: a node that has detected a rollback writes nothing more.
+//!
+//! The same read detects the opposite case, in which the machine was *reverted* to a snapshot of its memory, or is a
+//! clone of one: the slot has a heartbeat of this incarnation that this process has yet to write.
 
 use std::collections::VecDeque;
 
@@ -28,6 +31,7 @@ pub(crate) struct Continuity {
     /// The heartbeats that failed or were slow, each with the time until which it may overwrite a later one.
     late_writes: VecDeque<(u64, Tick)>,
     is_rolled_back: bool,
+    is_reverted: bool,
 }
 
 #[doc(hidden)]
@@ -49,11 +53,33 @@ impl Engine {
     pub const fn is_disk_outdated(&self) -> bool {
         self.continuity.is_rolled_back
     }
+
+    /// Whether the node has left because its memory is older than the disk.
+    #[must_use]
+    pub const fn is_reverted(&self) -> bool {
+        self.continuity.is_reverted
+    }
+
+    /// Leaves without another write if the slot of `node`, which was read as `bytes`, shows that the machine was
+    /// reverted. Each heartbeat checks that too.
+    pub fn check_for_revert(&mut self, node: NodeId, bytes: &[u8]) {
+        let last = Mark { node, sequence: self.heartbeat.sequence() };
+        if self.view.lineage_in(&self.config, node.slot, bytes).is_beyond(last) {
+            self.continuity.is_reverted = true;
+            self.abandon();
+        }
+    }
 }
 
 impl Engine {
+    /// Whether the node has left because it and the disk have different histories.
+    pub(crate) const fn has_abandoned_disk(&self) -> bool {
+        self.continuity.is_rolled_back || self.continuity.is_reverted
+    }
+
     /// Checks the node's slot, which was read as `bytes` and is about to be overwritten.
     pub(crate) fn check_own_slot(&mut self, node: NodeId, bytes: &[u8]) {
+        self.check_for_revert(node, bytes);
         let lineage = self.view.lineage_in(&self.config, node.slot, bytes);
         if self.continuity.mark.is_some_and(|mark| mark.node.slot == node.slot && !lineage.holds(mark)) {
             return self.abandon_disk();
@@ -78,6 +104,10 @@ impl Engine {
 
     fn abandon_disk(&mut self) {
         self.continuity.is_rolled_back = true;
+        self.abandon();
+    }
+
+    fn abandon(&mut self) {
         self.is_suspended = true;
         self.paxos.abandon();
         self.terminate(false);

@@ -103,6 +103,11 @@ impl HeartbeatState {
         self.is_written
     }
 
+    /// The sequence number of the current or last heartbeat.
+    pub(crate) const fn sequence(&self) -> u64 {
+        self.sequence
+    }
+
     /// When the current or last heartbeat began.
     pub(crate) const fn began(&self) -> Tick {
         self.began
@@ -403,7 +408,7 @@ impl Engine {
                 let is_full = pieces.len() > usize::from(self.config.layout.slot_count);
                 self.view.update(&self.config, self.observation_gap(), &pieces, bytes, began, now);
                 self.check_marks(&pieces);
-                if self.is_disk_outdated() {
+                if self.has_abandoned_disk() {
                     return;
                 }
                 if is_full {

@@ -20,7 +20,7 @@ use super::{FenceMethodStatus, HostFencer, follow, power, reserve};
 use crate::engine::io::Input;
 use crate::linux::clock::now;
 use crate::linux::in_flight::Notes;
-use crate::linux::{address_space, boot, supervisors};
+use crate::linux::{address_space, boot, reverts, supervisors};
 use crate::runtime::member::Member;
 use crate::runtime::platform::{Duty, Fencer};
 
@@ -171,6 +171,10 @@ impl Fencer for HostFencer {
 
     fn boot_wait(&self) -> Option<Duration> {
         boot::is_recent().then_some(boot::MOUNT_WAIT)
+    }
+
+    fn on_reverted(&self) {
+        reverts::record(&self.area);
     }
 
     fn is_hanging(&self) -> bool {

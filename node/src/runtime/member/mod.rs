@@ -148,6 +148,8 @@ struct State {
     register_writes: u32,
     /// The node has left the cluster.
     has_left: bool,
+    /// The [pauses](Clock::pauses) after which the node has checked its slot.
+    checked_pauses: u64,
 }
 
 impl State {
@@ -224,6 +226,7 @@ impl Member {
                 is_leaving: false,
                 register_writes: 0,
                 has_left: false,
+                checked_pauses: 0,
             }),
             clock,
             network,

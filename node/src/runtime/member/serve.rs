@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
+use block::device::{DeviceError, Operation};
 use cluster::area::layout::SECTOR_BYTES;
 use cluster::engine::io as membership;
 use cluster::engine::steady::SteadyRead;
@@ -44,7 +45,7 @@ impl Member {
                 state.register_writes += u32::from(is_register);
                 self.spawn_request(async move |member| {
                     member.0.fencer.resumed().await;
-                    let result = member.0.area.write(offset, &bytes).await;
+                    let result = member.write_area(offset, &bytes).await;
                     let failed = result.inspect_err(|error| log_failure("write", error));
                     let result = failed.map_err(|_| member.area_failed());
                     if is_register {
@@ -112,7 +113,12 @@ impl Member {
                 state.same_host_peers.clear();
                 state.has_left = true;
                 state.act_if_drained();
-                state.queue.push_duty(Duty::GiveUpDisk { is_clean: clean });
+                if state.node.membership().is_reverted() {
+                    // The reservation key may belong to the machine of which this one is a clone.
+                    self.0.fencer.on_reverted();
+                } else {
+                    state.queue.push_duty(Duty::GiveUpDisk { is_clean: clean });
+                }
                 state.queue.push_event(Output::Membership(membership::Output::Left { clean }));
             }
             event => {
@@ -127,12 +133,30 @@ impl Member {
         }
     }
 
+    /// Writes to the cluster area, unless a pause has turned out to be a revert. A heartbeat would hide the revert, and
+    /// make the peers conclude that the disk was rolled back.
+    async fn write_area(&self, offset: u64, bytes: &[u8]) -> Result<(), DeviceError> {
+        let pauses = self.0.clock.pauses();
+        let is_unchecked = self.0.state.lock().checked_pauses < pauses;
+        if is_unchecked && let Some(node) = self.inspect(|node| node.membership().member()) {
+            let slot = self.0.area.read(&[membership::Piece::Slot(node.slot)]).await?.concat();
+            self.update(|state| {
+                state.node.check_for_revert(node, &slot, self.now());
+                state.checked_pauses = state.checked_pauses.max(pauses);
+            });
+        }
+        if self.inspect(|node| node.membership().is_reverted()) {
+            return Err(DeviceError::Closed { operation: Operation::Write });
+        }
+        self.0.area.write(offset, bytes).await
+    }
+
     /// Reads the ranges concurrently, and replies when all reads have ended.
     pub(super) fn read_steadily(&self, SteadyRead { token, ranges }: SteadyRead) {
         self.spawn_request(async move |member| {
             member.0.fencer.resumed().await;
             let reads = ranges.into_iter().map(|range| member.0.area.read_range(range.start, range.end - range.start));
-            let result: Result<Vec<Vec<u8>>, block::device::DeviceError> =
+            let result: Result<Vec<Vec<u8>>, DeviceError> =
                 join_all(reads).await.into_iter().map(|read| read.map(|it| it.to_vec())).collect();
             let failed = result.inspect_err(|error| log_failure("read", error));
             Some(membership::Input::Read { token, result: failed.map_err(|_| member.area_failed()) })
