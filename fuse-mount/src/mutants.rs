@@ -61,6 +61,8 @@ mutant::declare! {
         ForgetOldName,
         /// As `IgnoreOldName`, unless the node has just lost the file's glock.
         TrustIdleName,
+        /// As `IgnoreOldName`, in the repetition of a rename, if the file has several links.
+        TrustSecondLink,
         /// The old attributes stay cached until the kernel has applied the reply to a local change.
         KeepAttributesInUpdate,
         /// The guardian confirms that it has invalidated the attributes without doing so.

@@ -170,7 +170,7 @@ impl KernelCache {
         let thread = requester::thread();
         let node = FuseNodeId(attr.ino.get());
         let is_file = attr.kind != FileKind::Directory && name.1 != b".";
-        let (is_repetition, is_moved, is_contended, is_ambiguous) = {
+        let (is_repetition, has_old_name, is_contended, is_ambiguous) = {
             let table = self.table.lock();
             let now = self.now();
             let is_repetition = table.repeats_rename(thread, name);
@@ -184,11 +184,14 @@ impl KernelCache {
             let is_ambiguous = is_contended
                 || now >= began + GRACE / 2
                 || table.may_continue_call(thread, name, requester::intent().sequence);
-            (is_repetition, has_old_name && attr.nlink == 1, is_contended, is_ambiguous && !is_repetition)
+            (is_repetition, has_old_name, is_contended, is_ambiguous && !is_repetition)
         };
+        let is_moved = has_old_name && attr.nlink == 1;
         let kernel = self.kernel().filter(|_| is_moved || is_ambiguous || is_repetition);
         let is_rename = OptionFuture::from(kernel.map(|kernel| kernel.is_in_rename(thread))).await.flatten();
-        let mut is_moved = is_moved || is_ambiguous && is_rename.is_some();
+        // Only the daemon can tell a second link from a second lost race, so a repetition must reach it.
+        let may_have_lost_again = is_repetition && has_old_name && is_rename == Some(true) && !mutant!(TrustSecondLink);
+        let mut is_moved = is_moved || is_ambiguous && is_rename.is_some() || may_have_lost_again;
         // An io_uring worker whose operation is unknown may be renaming. ESTALE is better than a second winner.
         if let Some(kernel) = kernel.filter(|_| is_contended && !is_moved && is_rename.is_none()) {
             is_moved = kernel.is_io_worker(thread).await;
