@@ -101,6 +101,10 @@ impl<S: Service> Shared<S> {
         } else {
             decode::request(&header, buffer.body(), 0, self.negotiated)
         };
+        // Linux 7.2 and 7.3.0 name the thread that has started a writeback, which need not have stored to the page.
+        if matches!(&decoded, Ok(FuseRequest::Write(it)) if it.write_flags & write::CACHE != 0) {
+            header.pid = 0;
+        }
         let running = match &decoded {
             Ok(FuseRequest::Write(write)) => Some(self.begin_write(&header, write, buffer, token.is_some())),
             Ok(FuseRequest::Setattr(_)) => {
