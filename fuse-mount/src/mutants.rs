@@ -23,6 +23,8 @@ mutant::declare! {
         LoseWrittenPages,
         /// A write-through waits at the freeze barrier although its file has cached pages.
         WriteAtFreezeBarrier,
+        /// A write-through records a page as cached that it has not brought up to date.
+        CacheLockedPage,
         /// A write-through leaves refilled pages in the page cache.
         KeepRefilledPages,
         /// A reply gets a timeout although the glock was demoted to unlocked after it was read.
@@ -95,6 +97,8 @@ mutant::declare! {
         KeepExtendedPage,
         /// Writeback stores the zeroes that a local resize has put over a peer's append.
         TrustExposedPages,
+        /// A READ counts its pages as exposed to a resize because a probe is slow.
+        ExposeAfterSlowProbe,
         /// A read fails if a local resize waits for it, after a peer has resized the file.
         FailReadBesideResize,
         /// A write-through fails while its pages may be dirty.

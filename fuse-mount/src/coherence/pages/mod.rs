@@ -107,7 +107,11 @@ impl KernelCache {
     pub(crate) fn cache_pages(&self, node: FuseNodeId, range: Range<u64>) {
         // A write brings only whole pages up to date. It keeps any other page that is not cached yet locked until its
         // reply, and an invalidation of that page would wait for one write after the other.
-        let range = if requester::intent().is_write_through { whole_pages_of(&range) } else { range };
+        let range = if requester::intent().is_write_through && !mutant!(CacheLockedPage) {
+            whole_pages_of(&range)
+        } else {
+            range
+        };
         if !range.is_empty() {
             self.with_file(node, |file| file.note_cached(range));
         }

@@ -151,7 +151,7 @@ impl KernelCache {
         tracing::debug!(inode = node.0, outcome, "reply has waited for the inode lock, after the kernel zeroed a page");
     }
 
-    async fn until_blocked(&self, probe: &MountProbe) {
+    pub(super) async fn until_blocked(&self, probe: &MountProbe) {
         loop {
             self.clock.sleep(POLL).await;
             let thread = probe.thread.load(Ordering::SeqCst);

@@ -11,6 +11,7 @@
 
 use std::ops::Range;
 use std::sync::Arc;
+use std::time::Duration;
 
 use fs_core::addr::InodeNo;
 use fs_core::fs::Fs;
@@ -20,6 +21,9 @@ use super::{STUCK_AFTER, YIELD_MAX};
 use crate::coherence::cache::KernelCache;
 use crate::coherence::kernel::Action;
 use crate::kernel::{Errno, FuseNodeId};
+
+/// How long a READ waits for a probe that does not block, on an overloaded machine.
+const SLOW_PROBE_MAX: Duration = Duration::from_secs(5);
 
 /// Compares `data`, which begins at a page boundary, with the `stored` bytes from index `zeroable` on. In each page
 /// where a zero has replaced a stored byte, that whole part is reset to the stored bytes. Returns false if there is
@@ -75,8 +79,8 @@ impl KernelCache {
         self.delay_read(fs, ino, end, |i_size, size| i_size < size && !self.has_stale_tail(node)).await?;
         let version = self.with_attributes(node, |cached| cached.size.version()).unwrap_or(0);
         let Some((found, _)) = self.probe(node, Action::Nothing).await? else { return Ok(()) };
-        let passed = self.clock.timeout(YIELD_MAX, self.await_resize(node, may_write_through, found.size));
-        match if found.size < end { Some(found.size) } else { passed.await.transpose()? } {
+        let passed = self.await_resize(node, may_write_through, found.size);
+        match if found.size < end { Some(found.size) } else { passed.await? } {
             Some(size) if size >= end => {
                 _ = self.with_attributes(node, |cached| cached.size.drop_former(version, size))
             }
@@ -88,14 +92,23 @@ impl KernelCache {
         Ok(())
     }
 
-    /// Waits until no call acts on an `i_size` from before `size`, and returns the current one.
-    async fn await_resize(&self, node: FuseNodeId, may_write_through: bool, size: u64) -> Result<u64, Errno> {
+    /// Waits until no call acts on an `i_size` from before `size`, and returns the current one. `None`: the holder of
+    /// the inode lock may be waiting for the running READ.
+    async fn await_resize(&self, node: FuseNodeId, may_write_through: bool, size: u64) -> Result<Option<u64>, Errno> {
         let pending = || self.with_attributes(node, |cached| cached.size.pending()).flatten();
         let update = pending();
         // Only a write-through zeroes pages before it has sent a request.
         if update.is_none() && !may_write_through {
-            return Ok(size);
+            return Ok(Some(size));
         }
+        let Some(probe) = self.new_probe(0, node, Action::PassInodeLock, None) else { return Ok(Some(size)) };
+        // A probe that is merely slow proves nothing, and an exposure would make later stores of zeroes fail.
+        let is_stuck = async {
+            self.clock.sleep(YIELD_MAX).await;
+            if !mutant!(ExposeAfterSlowProbe) {
+                self.clock.timeout(SLOW_PROBE_MAX, self.until_blocked(&probe)).await;
+            }
+        };
         // A call that waits for its reply holds the inode lock, and reads `i_size` again afterwards.
         let is_served = async {
             while pending().is_none_or(|(_, has_reply)| has_reply) {
@@ -105,11 +118,12 @@ impl KernelCache {
         let found = tokio::select! {
             biased;
             () = is_served => self.probe(node, Action::Nothing).await?,
-            found = self.probe(node, Action::PassInodeLock) => found?.inspect(|_| {
+            found = self.run_probe(Arc::clone(&probe)) => found?.inspect(|_| {
                 self.with_attributes(node, |cached| update.map(|(id, _)| cached.size.note_inode_unlocked(id)));
             }),
+            () = is_stuck => return Ok(None),
         };
-        Ok(found.map_or(size, |(found, _)| found.size))
+        Ok(Some(found.map_or(size, |(found, _)| found.size)))
     }
 
     /// Marks the pages from the smallest of `sizes` on as exposed, and invalidates them once the inode lock is free.
