@@ -76,6 +76,8 @@ fn scripted_races_detect_their_mutant_on_each_affected_kernel() {
         (Script::RenameAcrossDaemons, "IgnoreOldName", None),
         (Script::RenameIdleFile, "TrustIdleName", None),
         (Script::RenameInheritedName, "TrustIdleName", None),
+        (Script::LinkedToken, "TrustSecondLink", None),
+        (Script::ZeroesBesideSlowProbes, "CacheReadWrite,ExposeAfterSlowProbe", None),
         (Script::Rollback, "KeepOwnMark", None),
         (Script::Gap, "KeepStaleTail", None),
         (Script::GapBesideResize, "TrustExposedPages", None),
@@ -86,6 +88,8 @@ fn scripted_races_detect_their_mutant_on_each_affected_kernel() {
         (Script::SpliceBesideWriteback, "CacheReadWrite,TrustUnsettledZeroes", None),
         (Script::RepeatedSplice, "CacheReadWrite,ForgetShrinkers", None),
         (Script::FaultBesideResize, "FailReadBesideResize", None),
+        (Script::FreezeBesideWrites, "WriteAtFreezeBarrier", OLD),
+        (Script::FreezeBesideWrites, "CacheReadWrite,CacheLockedPage", None),
         (Script::Blackout, "IgnoreBlockedPages", None),
     ] {
         for generation in GENERATIONS {

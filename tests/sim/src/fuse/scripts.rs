@@ -114,6 +114,12 @@ pub enum Script {
     /// A refused splice keeps its data when it is repeated, although the thread that has learnt of the truncation
     /// zeroes the page only then.
     RepeatedSplice,
+    /// Beside cached writes that keep their page locked, a freeze ends, and a peer can read the frozen file.
+    FreezeBesideWrites,
+    /// One node at a time holds a token that both take and return by rename. The file has a second link.
+    LinkedToken,
+    /// One thread stores zeroes over its own append, on a machine so busy that probes are slow.
+    ZeroesBesideSlowProbes,
 }
 
 impl Script {
@@ -162,6 +168,9 @@ impl Script {
         Self::SpliceBesideTruncation,
         Self::SpliceBesideWriteback,
         Self::RepeatedSplice,
+        Self::FreezeBesideWrites,
+        Self::LinkedToken,
+        Self::ZeroesBesideSlowProbes,
     ];
 }
 
@@ -180,6 +189,69 @@ async fn mount(sim: &Arc<Simulation>, machine: usize, setup: &Setup) -> (Thread,
 async fn after<T>(sim: &Simulation, milliseconds: u64, call: impl Future<Output = T>) -> T {
     sim.sleep(milliseconds * MS).await;
     call.await
+}
+
+/// Writes each of `lengths` at the start of the file, again and again.
+async fn keep_writing(thread: &Thread, flags: i32, lengths: &[u64]) -> Result<bool, Errno> {
+    let open = thread.open(&[b"f0"], flags).await?;
+    loop {
+        for len in lengths {
+            thread.write(&open, 0, &layout::pattern(7, *len)).await?;
+        }
+    }
+}
+
+async fn freeze_beside_writes(sim: &Simulation, (local, fs): (&Thread, &Fs), peer: &Thread) -> Result<bool, Errno> {
+    let (writer, appender) = (local.delayed(MS, 0), peer.delayed(0, 0));
+    let remote = peer.open(&[b"f0"], O_RDONLY | O_DIRECT).await?;
+    // The next write thus locks its page before the invalidation of the previous one begins.
+    local.kernel.call_delay.store(MS / 2, Ordering::Relaxed);
+    let freezes = async |has_appends: bool| {
+        for step in 0..40 {
+            sim.sleep(5 * MS + step * 130).await;
+            let freeze = async { Ok(fs.freeze().await?) };
+            if has_appends {
+                freeze.await?;
+            } else {
+                // In some steps the freeze begins while a write waits for the glock, and its page is gone.
+                let read = async {
+                    sim.sleep(step * 100).await;
+                    peer.read(&remote, 0..4).await
+                };
+                tokio::try_join!(read, freeze)?;
+                peer.read(&remote, 0..4).await?;
+            }
+            fs.thaw();
+        }
+        Ok::<_, Errno>(true)
+    };
+    for (lengths, has_appends) in [(&[100][..], false), (&[PAGE_BYTES, 100], false), (&[PAGE_BYTES, 100], true)] {
+        let has_ended = tokio::select! {
+            biased;
+            result = keep_writing(&writer, O_RDWR, lengths) => result?,
+            result = keep_writing(&appender, O_WRONLY | libc::O_APPEND, &[1]), if has_appends => result?,
+            result = freezes(has_appends) => result?,
+            () = sim.sleep(20 * SECOND) => false,
+        };
+        if !has_ended {
+            return Ok(false);
+        }
+    }
+    Ok(true)
+}
+
+/// Tries to take a token `count` times. Returns false if it has won one that it then cannot return.
+async fn take_token(sim: &Simulation, thread: &Thread, count: u64) -> Result<bool, Errno> {
+    let (free, held): (&[&[u8]], &[&[u8]]) = (&[b"d0", b"c"], &[b"d0", b"a"]);
+    for turn in 0..count {
+        match after(sim, turn % 7, thread.rename(free, held)).await {
+            Err(Errno::NOENT) => {}
+            Err(errno) => return Err(errno),
+            Ok(()) if after(sim, turn % 5, thread.rename(held, free)).await.is_err() => return Ok(false),
+            Ok(()) => {}
+        }
+    }
+    Ok(true)
 }
 
 /// Returns whether the rule holds.
@@ -589,6 +661,24 @@ async fn play(script: Script, sim: &Arc<Simulation>, setup: &Setup) -> Result<bo
             tokio::try_join!(renewer.walk(&[b"d0", b"d"]), after(sim, 20, rename))?;
             let (found, ()) = tokio::join!(local.walk(&[b"d0", b"d"]), after(sim, 300, async { drop(lock) }));
             Ok(found.is_err())
+        }
+        Script::FreezeBesideWrites => freeze_beside_writes(sim, (&local, &fs), &peer).await,
+        Script::LinkedToken => {
+            peer.link(&[b"d0", b"c"], &[b"second"]).await?;
+            let slow = local.delayed(3 * MS, 0);
+            Ok(tokio::select! {
+                biased;
+                is_sole = take_token(sim, &slow, 60) => is_sole?,
+                is_sole = take_token(sim, &peer, u64::MAX) => is_sole?,
+            })
+        }
+        Script::ZeroesBesideSlowProbes => {
+            let open = local.open(&[b"f0"], O_RDWR).await?;
+            let (mapping, end) = (local.map(&open).await?, local.stat(&file).await?.size_bytes);
+            local.kernel.call_delay.store(100 * MS, Ordering::Relaxed);
+            local.write(&open, end, b"data").await?;
+            local.store(&mapping, end, &[0; 4]).await?;
+            Ok(local.sync(&open, true).await.is_ok() && local.read(&open, end..end + 4).await? == [0; 4])
         }
         Script::Stall => {
             let (directory, _cached) = (local.walk(&[b"d0"]).await?, local.walk(&[b"d0", b"d"]).await?);

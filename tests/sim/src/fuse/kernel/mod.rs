@@ -134,6 +134,8 @@ pub(super) struct Kernel {
     /// For a script: how long the next thread that stores a new size is preempted before it truncates the pages.
     pub(super) truncation_stall: AtomicU64,
     is_in_truncation_stall: AtomicBool,
+    /// How long each notification and probe of the daemon waits for a CPU.
+    pub(super) call_delay: AtomicU64,
     last_thread: AtomicU32,
     queue: Mutex<queue::Queue>,
     /// Signalled when a request starts or ends.
@@ -172,6 +174,7 @@ impl Kernel {
             appliers: Mutex::default(),
             truncation_stall: AtomicU64::new(0),
             is_in_truncation_stall: AtomicBool::new(false),
+            call_delay: AtomicU64::new(0),
             last_thread: AtomicU32::new(0),
             queue: Mutex::default(),
             progress: Notify::new(),

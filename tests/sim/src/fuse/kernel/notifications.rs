@@ -65,6 +65,9 @@ impl Connection {
             let blocked = self.daemon.upgrade().filter(|_| simulation::is_enabled("NoProxy"));
             Arc::clone(&kernel.process.clock).spawn(async move {
                 kernel.schedule().await;
+                if let delay @ 1.. = kernel.call_delay.load(Ordering::Relaxed) {
+                    kernel.sim().sleep(delay).await;
+                }
                 let Some(inode) = kernel.inode(node) else { return };
                 blocked.as_ref().map(|daemon| daemon.requests_in_flight.fetch_add(1, Ordering::Relaxed));
                 let result = work(Arc::clone(&kernel), inode).await;
