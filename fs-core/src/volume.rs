@@ -30,6 +30,7 @@ use crate::glock::service::{Mode, Name};
 use crate::glock::{GlockGuard, Glocks, restart};
 use crate::grant_seq::GrantSeq;
 use crate::inode::refs::Refs;
+use crate::journal::entries::EntryHash;
 use crate::journal::log::Journal;
 use crate::journal::owner::{Owner, OwnerKind};
 use crate::patterns::PrefetchJob;
@@ -165,6 +166,29 @@ impl Volume {
         }
         let guard = self.glocks.lock(Name::inode(ino), mode).await?;
         let dinode = self.dinode(ino).await?;
+        Ok((guard, dinode))
+    }
+
+    /// As [`Volume::lock_inode`], for an operation that depends on no other entry of the directory than `name`.
+    ///
+    /// # Errors
+    /// As [`Volume::lock_inode`].
+    pub(crate) async fn lock_for_entry(
+        &self,
+        dir: InodeNo,
+        name: &[u8],
+        mode: Mode,
+    ) -> Result<(GlockGuard<'_>, Dinode), FsError> {
+        if mode == Mode::Exclusive {
+            self.note_change(dir);
+        }
+        let guard = self.glocks.lock_uncommitted(Name::inode(dir), mode).await?;
+        if guard.served_transaction() != 0 {
+            let is_parent = name == crate::dir::DOT_DOT;
+            let last = if is_parent { u64::MAX } else { self.journal.entry_changes.last(EntryHash::of(dir, name)) };
+            self.glocks.await_served_commit(&guard, last).await?;
+        }
+        let dinode = self.dinode(dir).await?;
         Ok((guard, dinode))
     }
 

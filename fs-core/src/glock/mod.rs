@@ -311,10 +311,15 @@ impl Glocks {
 
     /// Holds the glock in `mode` among local operations, with a cluster grant that covers `grant`.
     async fn lock_as(&self, name: Name, mode: Mode, grant: Mode) -> Result<GlockGuard<'_>, FsError> {
+        self.after_served_commit(self.acquire(name, mode, grant).await?).await
+    }
+
+    /// As `lock_as`, although a change for a peer may still be uncommitted.
+    async fn acquire(&self, name: Name, mode: Mode, grant: Mode) -> Result<GlockGuard<'_>, FsError> {
         loop {
             let guard = self.enter_queue(name, mode).await?;
             if let Some(guard) = self.ensure_grant(guard, grant, true).await? {
-                return self.after_served_commit(guard).await;
+                return Ok(guard);
             }
             // The conversion was refused, because it would deadlock with a peer's. Unlock, and then request again.
             interrupt::unless_interrupted(self.demote_queue.demote_and_wait(name)).await??;

@@ -4,7 +4,8 @@
 //!
 //! A failure of this node undoes such a change until it is committed, and only its requester learns of that. So no
 //! other operation may see it earlier: each holder of an inode glock first waits for the commit. Further changes for
-//! peers do not, because their own replies follow it.
+//! peers do not, because their own replies follow it. Nor do lookups and creates of other names, or a stat(2) of the
+//! directory, which shows only that it is changing.
 
 use std::cell::RefCell;
 use std::pin::Pin;
@@ -153,9 +154,18 @@ impl Glocks {
     /// # Errors
     /// `Withdrawn` if the commit has failed; `Interrupted`.
     pub(super) async fn after_served_commit<'a>(&self, guard: GlockGuard<'a>) -> Result<GlockGuard<'a>, FsError> {
-        let transaction = guard.served_transaction();
+        self.await_served_commit(&guard, u64::MAX).await?;
+        Ok(guard)
+    }
+
+    /// As [`Glocks::after_served_commit`], for a holder that sees only changes up to transaction `last`.
+    ///
+    /// # Errors
+    /// As [`Glocks::after_served_commit`].
+    pub(crate) async fn await_served_commit(&self, guard: &GlockGuard<'_>, last: u64) -> Result<(), FsError> {
+        let transaction = guard.served_transaction().min(last);
         if self.is_served_committed(transaction) || is_serving() {
-            return Ok(guard);
+            return Ok(());
         }
         tracing::debug!(lock = %guard.name(), reason = "a peer's change is not committed yet", "holder waits");
         let mut progress = self.served_commits.0.subscribe();
@@ -163,15 +173,22 @@ impl Glocks {
             progress.wait_for(|it| it.transaction >= transaction || it.has_failed).await.ok();
         };
         Box::pin(unless_interrupted(ended)).await?;
-        if self.is_served_committed(transaction) { Ok(guard) } else { Err(FsError::Withdrawn) }
+        if self.is_served_committed(transaction) { Ok(()) } else { Err(FsError::Withdrawn) }
     }
 
-    /// As [`Glocks::lock_if_granted`] in shared mode, for a peer's call. It does not wait for a commit, so the caller
-    /// must heed [`GlockGuard::served_transaction`].
+    /// As [`Glocks::lock`], without the wait for a commit. The caller must heed [`GlockGuard::served_transaction`].
+    ///
+    /// # Errors
+    /// As [`Glocks::lock`].
+    pub(crate) async fn lock_uncommitted(&self, name: Name, mode: Mode) -> Result<GlockGuard<'_>, FsError> {
+        if is_serving() { self.lock(name, mode).await } else { self.acquire(name, mode, mode).await }
+    }
+
+    /// The same for [`Glocks::lock_if_granted`] in shared mode.
     ///
     /// # Errors
     /// `Interrupted`.
-    pub(crate) async fn lock_for_call(&self, name: Name) -> Result<Option<GlockGuard<'_>>, FsError> {
+    pub(crate) async fn lock_uncommitted_if_granted(&self, name: Name) -> Result<Option<GlockGuard<'_>>, FsError> {
         if !self.has(name, Mode::Shared) {
             return Ok(None);
         }

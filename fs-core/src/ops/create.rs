@@ -50,10 +50,14 @@ impl New<'_> {
     }
 }
 
-/// Locks a directory exclusively, and checks that it has not been removed.
-async fn lock_linked_directory(volume: &Volume, ino: InodeNo) -> Result<(GlockGuard<'_>, Dinode), FsError> {
+/// Locks a directory exclusively for its entry `name`, and checks that it has not been removed.
+async fn lock_linked_directory<'v>(
+    volume: &'v Volume,
+    ino: InodeNo,
+    name: &[u8],
+) -> Result<(GlockGuard<'v>, Dinode), FsError> {
     volume.check_writable()?;
-    let (guard, dir) = volume.lock_inode(ino, Mode::Exclusive).await?;
+    let (guard, dir) = volume.lock_for_entry(ino, name, Mode::Exclusive).await?;
     check_directory(&dir)?;
     if dir.nlink == 0 { Err(FsError::NotFound) } else { Ok((guard, dir)) }
 }
@@ -67,7 +71,7 @@ async fn lock_for_new_entry<'v>(
     parent: InodeNo,
     name: &[u8],
 ) -> Result<(GlockGuard<'v>, Dinode), FsError> {
-    let (guard, dir) = lock_linked_directory(volume, parent).await?;
+    let (guard, dir) = lock_linked_directory(volume, parent, name).await?;
     if dir::lookup(&volume.blocks(dir.ino), &dir, name).await?.is_some() {
         return Err(FsError::Exists);
     }
@@ -164,7 +168,7 @@ pub(crate) async fn create_or_lookup(
 ) -> Result<(Attr, bool), FsError> {
     let mut timeout = CHILD_LOCK_TIMEOUT;
     loop {
-        let (guard, dir) = lock_linked_directory(volume, parent).await?;
+        let (guard, dir) = lock_linked_directory(volume, parent, name).await?;
         let link = match find(volume, &dir, name).await {
             Err(FsError::NotFound) => {
                 check_not_immutable(&dir)?;

@@ -133,7 +133,7 @@ async fn stat_with(volume: &Volume, ino: InodeNo, always_glimpses: bool) -> Resu
     // A holder that queued behind a demotion would have to request the glock again, and wait for the peer's minimum
     // hold time.
     let name = Name::inode(ino);
-    let _guard = match volume.glocks.lock_if_granted(name, Mode::Shared).await? {
+    let guard = match volume.glocks.lock_uncommitted_if_granted(name).await? {
         Some(guard) => guard,
         None => match request_with(volume, ino, always_glimpses).await? {
             Some(seen) => return Ok(seen),
@@ -141,6 +141,9 @@ async fn stat_with(volume: &Volume, ino: InodeNo, always_glimpses: bool) -> Resu
         },
     };
     let dinode = volume.dinode(ino).await?;
+    if dinode.kind != FileKind::Directory {
+        volume.glocks.await_served_commit(&guard, u64::MAX).await?;
+    }
     Ok(InodeStat { formal: dinode.formal, attr: volume.attr(&dinode) })
 }
 

@@ -74,7 +74,7 @@ pub async fn lookup(volume: &Volume, parent: InodeNo, name: &[u8]) -> Result<Att
 
 /// One attempt at a lookup. Returns `None` if a peer has replaced the entry or removed the directory meanwhile.
 async fn find_inode(volume: &Volume, parent: InodeNo, name: &[u8], timeout: Duration) -> Result<Option<Attr>, FsError> {
-    let (guard, dir) = volume.lock_inode(parent, Mode::Shared).await?;
+    let (guard, dir) = volume.lock_for_entry(parent, name, Mode::Shared).await?;
     check_directory(&dir)?;
     if name == dir::DOT_DOT && dir.nlink == 0 {
         // The parent of a removed directory may have been freed.

@@ -63,7 +63,7 @@ impl Fs {
         let glocks = &self.volume.glocks;
         for ino in inodes {
             // This waits for a demotion in progress, after which a local operation would request the glock again.
-            if glocks.lock_if_granted(Name::inode(*ino), Mode::Shared).await?.is_none() {
+            if glocks.lock_uncommitted_if_granted(Name::inode(*ino)).await?.is_none() {
                 if !glocks.is_lease_valid() || glocks.is_cut_off() {
                     return not_shipped(*ino, call, "no lease, or cut off from peers");
                 }

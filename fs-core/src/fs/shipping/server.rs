@@ -96,7 +96,7 @@ impl Fs {
 
     /// Whether this node holds the glock of `ino` in `mode`, after a demotion in progress.
     async fn holds(&self, ino: InodeNo, mode: Mode) -> Result<bool, FsError> {
-        let guard = self.bounded(self.volume.glocks.lock_for_call(Name::inode(ino))).await?;
+        let guard = self.bounded(self.volume.glocks.lock_uncommitted_if_granted(Name::inode(ino))).await?;
         Ok(guard.is_some_and(|guard| guard.granted().covers(mode)))
     }
 
@@ -144,10 +144,12 @@ impl Fs {
         let last_change_of = |name: &[u8]| journal.entry_changes.last(EntryHash::of(ino, name));
         Ok(match query {
             Query::Getattr => {
-                let Some(guard) = volume.glocks.lock_for_call(Name::inode(ino)).await? else {
+                let Some(guard) = volume.glocks.lock_uncommitted_if_granted(Name::inode(ino)).await? else {
                     return Ok((Reply::Moved, 0));
                 };
-                (Reply::Bytes(glimpse::encode(volume, &volume.dinode(ino).await?)), guard.served_transaction())
+                let dinode = volume.dinode(ino).await?;
+                let transaction = if dinode.kind == FileKind::Directory { 0 } else { guard.served_transaction() };
+                (Reply::Bytes(glimpse::encode(volume, &dinode)), transaction)
             }
             Query::Getxattr(name) => {
                 let reply = match ops::xattrs::getxattr(volume, ino, name).await {
@@ -198,7 +200,7 @@ impl Fs {
     /// Also returns the transaction on which the attributes in the reply depend.
     async fn look_up(&self, parent: InodeNo, name: &[u8]) -> Result<(Reply, u64), FsError> {
         let volume = &self.volume;
-        let Some(_guard) = volume.glocks.lock_for_call(Name::inode(parent)).await? else {
+        let Some(_guard) = volume.glocks.lock_uncommitted_if_granted(Name::inode(parent)).await? else {
             return Ok((Reply::Moved, 0));
         };
         let dir = volume.dinode(parent).await?;
@@ -207,7 +209,7 @@ impl Fs {
             Err(FsError::NotFound) => return Ok((Reply::NotFound, 0)),
             found => found?,
         };
-        let Some(guard) = volume.glocks.lock_for_call(Name::inode(link.ino)).await? else {
+        let Some(guard) = volume.glocks.lock_uncommitted_if_granted(Name::inode(link.ino)).await? else {
             return Ok((Reply::Entry { link, stat: Vec::new() }, 0));
         };
         let dinode = volume.dinode(link.ino).await?;
