@@ -170,14 +170,15 @@ impl Fs {
         let thread = self.calling_thread();
         let Some(remote) = self.admit(inodes, Access::Change { thread }, &change).await? else { return Ok(None) };
         let Some(slot) = self.claim_slot() else { return not_shipped(ino, &change, "too many in flight") };
-        if !mutant!(ShippedChangeOvertakes) {
+        let earlier = if mutant!(ShippedChangeOvertakes) { 0 } else { journal.last_content_change() };
+        let slot_number = slot.slot;
+        let send = |server| async move {
             // The server makes this change durable at once, so it would overtake the node's earlier ones.
-            journal.flush(journal.last_content_change()).await?;
-        }
+            journal.flush(earlier).await?;
+            self.send_change(server, (ino, change), caller, slot_number).await
+        };
         let began = volume.glocks.contention().now();
-        let replied = self
-            .call_server((remote, &change), |server| self.send_change(server, (ino, change), caller, slot.slot))
-            .await;
+        let replied = self.call_server((remote, &change), send).await;
         outdate_entries().await;
         let Some((reply, server)) = replied? else { return Ok(None) };
         volume.glocks.contention().note_shipped(Name::inode(ino), began);
