@@ -184,7 +184,7 @@ impl Volume {
         }
         let guard = self.glocks.lock_uncommitted(Name::inode(dir), mode).await?;
         if guard.served_transaction() != 0 {
-            let is_parent = name == crate::dir::DOT_DOT;
+            let is_parent = name == b"..";
             let last = if is_parent { u64::MAX } else { self.journal.entry_changes.last(EntryHash::of(dir, name)) };
             self.glocks.await_served_commit(&guard, last).await?;
         }
