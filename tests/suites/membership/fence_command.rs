@@ -197,7 +197,7 @@ fn a_new_daemon_joins_and_keeps_its_power_although_its_agent_hangs_or_is_misconf
     let scratch = &machines.scratch;
     let (_, agent) = install_agent(scratch);
     let [_, file] = [0, 1].map(|node| {
-        assert_eq!(machines.mount(node, "lease=1").0, 0);
+        assert_eq!(machines.mount(node, "lease=2").0, 0);
         PathBuf::from(parsed(machines.fence(node, "set", &[&agent]))["host_file"].as_str().unwrap())
     });
     let replace_daemon = |name: &str| {

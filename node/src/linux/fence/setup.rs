@@ -19,7 +19,7 @@ use crate::error::MountError;
 pub(super) const FIRST_PROBE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a daemon that replaces another one waits for the agent's metadata before it joins. Its peers power the
 /// machine off unless it joins within seconds.
-const SUCCESSOR_WAIT: Duration = Duration::from_secs(1);
+const SUCCESSOR_WAIT: Duration = Duration::from_millis(500);
 /// Delay before a configuration that failed its checks is checked again.
 const RECHECK: Duration = Duration::from_secs(30);
 
