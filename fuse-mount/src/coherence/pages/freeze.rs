@@ -49,12 +49,12 @@ impl KernelCache {
 
     /// As [`KernelCache::block_stores`]. Write-throughs wait too, so no such page is cached from the return on.
     pub(crate) async fn freeze(self: &Arc<Self>) {
-        self.table.lock().pages.write_delay = (!mutant!(WriteAtFreezeBarrier)).then_some(STUCK_AFTER);
+        self.table.lock().pages.write_delay = Some(STUCK_AFTER);
         self.block_stores().await;
         let is_settled = |table: &CacheTable| {
             table.pages.write_delay.is_none() || table.pages.admitted_writes == 0 && !table.has_exposed_files()
         };
-        while !is_settled(&self.table.lock()) {
+        while !is_settled(&self.table.lock()) && !mutant!(WriteAtFreezeBarrier) {
             self.wait_until(|table| table.pages.write_delay.is_none() || table.pages.admitted_writes == 0).await;
             self.invalidate_writable(is_exposed).await;
         }
@@ -93,7 +93,7 @@ impl KernelCache {
             let delay = {
                 let mut table = self.table.lock();
                 match table.pages.write_delay {
-                    Some(delay) if !is_overdue || may_park(&table) => delay,
+                    Some(delay) if (!is_overdue || may_park(&table)) && !mutant!(WriteAtFreezeBarrier) => delay,
                     delay => {
                         table.pages.write_delay = delay.map(|delay| (delay * 2).min(STUCK_AFTER_MAX));
                         table.pages.admitted_writes += 1;

@@ -105,15 +105,14 @@ impl KernelCache {
 
     /// Records that the kernel is about to cache `range`. The caller holds the glock.
     pub(crate) fn cache_pages(&self, node: FuseNodeId, range: Range<u64>) {
-        // A write brings only whole pages up to date. It keeps any other page that is not cached yet locked until its
-        // reply, and an invalidation of that page would wait for one write after the other.
-        let range = if requester::intent().is_write_through && !mutant!(CacheLockedPage) {
-            whole_pages_of(&range)
-        } else {
-            range
-        };
+        let mut table = self.table.lock();
+        // A write brings only whole pages up to date, and keeps any other page that is not cached yet locked until its
+        // reply. A freeze would wait for that page with one write after the other. A demotion should wait for it,
+        // because the kernel sends the rest of an unaligned write next.
+        let omits_parts = table.pages.write_delay.is_some() && requester::intent().is_write_through;
+        let range = if omits_parts && !mutant!(CacheLockedPage) { whole_pages_of(&range) } else { range };
         if !range.is_empty() {
-            self.with_file(node, |file| file.note_cached(range));
+            table.with_file(node, |file, _| file.note_cached(range));
         }
     }
 
