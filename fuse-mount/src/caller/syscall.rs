@@ -156,4 +156,11 @@ impl SystemCall {
         }
         self.number.map(|SyscallNumber(number)| SyscallNumber(number & !X32_BIT))
     }
+
+    /// Whether this is known to be a rename without `RENAME_EXCHANGE`.
+    pub(super) fn is_move(&self) -> bool {
+        let lacks_flag = self.registers.get(4).is_some_and(|flags| flags & u64::from(libc::RENAME_EXCHANGE) == 0);
+        let is_rename = |number: &SyscallNumber| number.is(SyscallKind::Rename, Abi::Native);
+        self.user_number().filter(is_rename).is_some_and(|number| number.0 != libc::SYS_renameat2 || lacks_flag)
+    }
 }

@@ -52,6 +52,11 @@ pub(crate) fn is_in_rename(thread: u32) -> Option<bool> {
     }
 }
 
+/// Whether `thread` is known to be in a rename without `RENAME_EXCHANGE`.
+pub(crate) fn is_in_move(thread: u32) -> bool {
+    system_call(thread).is_some_and(|call| call.is_move())
+}
+
 /// Whether `thread` is blocked in statx(2) or fstatat(2).
 pub(crate) fn is_in_stat(thread: u32) -> bool {
     is_blocked_in(thread, SyscallKind::Stat)

@@ -62,6 +62,11 @@ pub trait Kernel: std::fmt::Debug + Send + Sync {
 
     /// Whether `thread` is in rename(2) or a variant of it, if the daemon can see its call.
     fn is_in_rename(&self, thread: u32) -> KernelCall<Option<bool>>;
+    /// Whether `thread` is known to be in a rename without `RENAME_EXCHANGE`.
+    fn is_in_move(&self, thread: u32) -> KernelCall<bool> {
+        let is_in_rename = self.is_in_rename(thread);
+        Box::pin(async { is_in_rename.await == Some(true) })
+    }
     /// Whether `thread` is known to be a worker of io_uring.
     fn is_io_worker(&self, _thread: u32) -> KernelCall<bool> {
         Box::pin(std::future::ready(false))

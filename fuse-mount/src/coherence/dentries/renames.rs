@@ -189,9 +189,13 @@ impl KernelCache {
         let is_moved = has_old_name && attr.nlink == 1;
         let kernel = self.kernel().filter(|_| is_moved || is_ambiguous || is_repetition);
         let is_rename = OptionFuture::from(kernel.map(|kernel| kernel.is_in_rename(thread))).await.flatten();
-        // Only the daemon can tell a second link from a second lost race, so a repetition must reach it.
-        let may_have_lost_again = is_repetition && has_old_name && is_rename == Some(true) && !mutant!(TrustSecondLink);
-        let mut is_moved = is_moved || is_ambiguous && is_rename.is_some() || may_have_lost_again;
+        let mut is_moved = is_moved || is_ambiguous && is_rename.is_some();
+        // Only the daemon can tell a second link from a second lost race, so a repetition must reach it. An exchange
+        // would fail without its target.
+        if let Some(kernel) = kernel.filter(|_| is_repetition && has_old_name && !is_moved && !mutant!(TrustSecondLink))
+        {
+            is_moved = is_rename == Some(true) && kernel.is_in_move(thread).await;
+        }
         // An io_uring worker whose operation is unknown may be renaming. ESTALE is better than a second winner.
         if let Some(kernel) = kernel.filter(|_| is_contended && !is_moved && is_rename.is_none()) {
             is_moved = kernel.is_io_worker(thread).await;

@@ -137,6 +137,10 @@ impl Kernel for Linux {
         self.spawn_call(move |_| caller::is_in_rename(thread))
     }
 
+    fn is_in_move(&self, thread: u32) -> KernelCall<bool> {
+        self.spawn_call(move |_| caller::is_in_move(thread))
+    }
+
     fn is_io_worker(&self, thread: u32) -> KernelCall<bool> {
         self.spawn_call(move |_| caller::is_io_worker(thread))
     }
