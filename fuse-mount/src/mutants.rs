@@ -23,7 +23,7 @@ mutant::declare! {
         LoseWrittenPages,
         /// A write-through waits at the freeze barrier although its file has cached pages.
         WriteAtFreezeBarrier,
-        /// During a freeze, a write-through records a page as cached that it has not brought up to date.
+        /// A write-through always records the pages as cached that it has not brought up to date.
         CacheLockedPage,
         /// A write-through leaves refilled pages in the page cache.
         KeepRefilledPages,

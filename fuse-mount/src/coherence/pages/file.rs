@@ -51,6 +51,8 @@ pub(crate) struct CachedFile {
     pub(super) parked: Vec<ParkedRead>,
     /// The live `PageInvalidation`s. New READs are parked while there is one.
     pub(super) invalidations: usize,
+    /// The write-throughs beside another invalidation, since there was none.
+    pub(super) overtaking_writes: usize,
     /// Tasks that are invalidating pages. GETATTR waits for them, so that readers wait without holding a page.
     pub(super) invalidators: usize,
     pub(super) refills: Refills,

@@ -153,6 +153,9 @@ impl Drop for PageInvalidation {
         let node = self.node;
         let sent: Vec<_> = cache.table.lock().with_file(node, |file, is_frozen| {
             file.invalidations -= 1;
+            if file.invalidations == 0 {
+                file.overtaking_writes = 0;
+            }
             // Parked READs are admitted under the same lock, so that the next invalidation cannot overtake them.
             let admitted = if file.admits_reads(is_frozen) { std::mem::take(&mut file.parked) } else { Vec::new() };
             let admit = |parked: ParkedRead| parked.admit.send(cache.admit(node, file, parked.range, parked.thread));

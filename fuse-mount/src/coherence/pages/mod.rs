@@ -54,6 +54,8 @@ pub(super) use state::PageState;
 const STUCK_AFTER: Duration = Duration::from_millis(2);
 /// The longest time that a GETATTR yields to an invalidation, or a write to READs.
 const YIELD_MAX: Duration = Duration::from_millis(50);
+/// How many write-throughs may prolong an invalidation with the partial pages that they keep locked.
+const OVERTAKING_WRITES_MAX: usize = 16;
 const WRITEBACK_CONCURRENCY: usize = 8;
 
 impl CacheTable {
@@ -105,15 +107,19 @@ impl KernelCache {
 
     /// Records that the kernel is about to cache `range`. The caller holds the glock.
     pub(crate) fn cache_pages(&self, node: FuseNodeId, range: Range<u64>) {
-        let mut table = self.table.lock();
-        // A write brings only whole pages up to date, and keeps any other page that is not cached yet locked until its
-        // reply. A freeze would wait for that page with one write after the other. A demotion should wait for it,
-        // because the kernel sends the rest of an unaligned write next.
-        let omits_parts = table.pages.write_delay.is_some() && requester::intent().is_write_through;
-        let range = if omits_parts && !mutant!(CacheLockedPage) { whole_pages_of(&range) } else { range };
-        if !range.is_empty() {
-            table.with_file(node, |file, _| file.note_cached(range));
-        }
+        self.table.lock().with_file(node, |file, is_frozen| {
+            // A write brings only whole pages up to date. It keeps any other page that is not cached yet locked until
+            // its reply, so an invalidation of that page can wait for one write after the other. A short wait is
+            // useful, because the kernel sends the rest of an unaligned write next.
+            let is_write = requester::intent().is_write_through;
+            // The write has an invalidation of its own.
+            file.overtaking_writes += usize::from(is_write && file.invalidations > 1);
+            let omits_parts = is_write && (is_frozen || file.overtaking_writes > OVERTAKING_WRITES_MAX);
+            let range = if omits_parts && !mutant!(CacheLockedPage) { whole_pages_of(&range) } else { range };
+            if !range.is_empty() {
+                file.note_cached(range);
+            }
+        });
     }
 
     /// Whether the kernel may have a page of `range`.
