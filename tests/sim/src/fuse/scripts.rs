@@ -116,6 +116,8 @@ pub enum Script {
     RepeatedSplice,
     /// Beside cached writes that keep their page locked, a freeze ends, and a peer can read the frozen file.
     FreezeBesideWrites,
+    /// A peer can read a frozen file, although a write that the freeze has waited for has given a mapping its page.
+    FreezeBesideStore,
     /// One node at a time holds a token that both take and return by rename. The file has a second link.
     LinkedToken,
     /// One thread stores zeroes over its own append, on a machine so busy that probes are slow.
@@ -169,6 +171,7 @@ impl Script {
         Self::SpliceBesideWriteback,
         Self::RepeatedSplice,
         Self::FreezeBesideWrites,
+        Self::FreezeBesideStore,
         Self::LinkedToken,
         Self::ZeroesBesideSlowProbes,
     ];
@@ -256,7 +259,7 @@ async fn take_token(sim: &Simulation, thread: &Thread, count: u64) -> Result<boo
 
 /// Returns whether the rule holds.
 async fn play(script: Script, sim: &Arc<Simulation>, setup: &Setup) -> Result<bool, Errno> {
-    let ((local, fs), (peer, _)) = (mount(sim, 0, setup).await, mount(sim, 1, setup).await);
+    let ((local, fs), (peer, peer_fs)) = (mount(sim, 0, setup).await, mount(sim, 1, setup).await);
     sim.sleep(SECOND).await;
     let (file, user) = (local.walk(&[b"f0"]).await?, local.as_user(USER));
     match script {
@@ -663,6 +666,30 @@ async fn play(script: Script, sim: &Arc<Simulation>, setup: &Setup) -> Result<bo
             Ok(found.is_err())
         }
         Script::FreezeBesideWrites => freeze_beside_writes(sim, (&local, &fs), &peer).await,
+        Script::FreezeBesideStore => {
+            let (open, remote) = (local.open(&[b"f0"], O_RDWR).await?, peer.open(&[b"f0"], O_RDWR).await?);
+            let (mapping, remote_mapping) = (local.map(&open).await?, peer.map(&remote).await?);
+            let reader = peer.open(&[b"f0"], O_RDONLY | O_DIRECT).await?;
+            peer.store(&remote_mapping, 0, b"peer").await?;
+            // The write waits for the peer's slow demotion, and the store precedes the invalidation of its page.
+            peer.kernel.call_delay.store(50 * MS, Ordering::Relaxed);
+            local.kernel.call_delay.store(5 * MS, Ordering::Relaxed);
+            let write = async {
+                local.write(&open, 0, &layout::pattern(7, PAGE_BYTES)).await?;
+                local.store(&mapping, 0, b"data").await
+            };
+            let freeze = async {
+                after(sim, 10, peer_fs.freeze()).await?;
+                let has_read = tokio::select! {
+                    biased;
+                    read = peer.read(&reader, 0..4) => read.is_ok(),
+                    () = sim.sleep(10 * SECOND) => false,
+                };
+                peer_fs.thaw();
+                Ok(has_read)
+            };
+            Ok(tokio::try_join!(write, freeze)?.1)
+        }
         Script::LinkedToken => {
             peer.link(&[b"d0", b"c"], &[b"second"]).await?;
             let slow = local.delayed(3 * MS, 0);
