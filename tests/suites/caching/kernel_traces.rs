@@ -101,7 +101,7 @@ fn the_kernel_sends_the_requests_of_its_model() {
     need::native_path("the requests of a modelled kernel");
     let _watchdog = Watchdog::minutes("traces of requests", 5);
     let Some(mut nodes) = Mounts::new("kernel-traces", 1) else { return };
-    let traces = traces([(6, 12), (6, 18)].iter().filter(|first| need::linux() >= **first).count());
+    let traces = traces([(6, 12), (7, 3)].iter().filter(|first| need::linux() >= **first).count());
     for (trace, attempt) in (0..traces.len()).flat_map(|trace| (0..ATTEMPTS).map(move |attempt| (trace, attempt))) {
         Player::new(&nodes.dir(0), trace, attempt).populate();
     }
