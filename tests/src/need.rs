@@ -36,10 +36,16 @@ fn is_path_emulated() -> bool {
 /// this test, the test starts again without it.
 #[track_caller]
 pub fn native_path(reason: &str) {
+    undrawn_path();
+    if is_path_emulated() {
+        skip(&format!("needs the kernel's own I/O path for {reason}"));
+    }
+}
+
+/// Starts the test again without the older path, if CI has drawn that for it. The soak still runs it on both.
+pub fn undrawn_path() {
     if is_path_emulated() && std::env::var_os("LUNFS_DRAWS_PATH").is_some() {
         restart_with(FUSE_MINOR, "");
-    } else if is_path_emulated() {
-        skip(&format!("needs the kernel's own I/O path for {reason}"));
     }
 }
 
