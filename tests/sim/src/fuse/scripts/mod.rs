@@ -1,0 +1,288 @@
+//! Scripted runs on two mounts, for witnesses of mutants, rules that the oracle does not follow, and races that random
+//! programs rarely reach.
+
+mod attributes;
+mod failures;
+mod names;
+mod pages;
+mod sizes;
+
+use std::sync::Arc;
+
+use fs_core::attr::Caller;
+use fs_core::fs::Fs;
+use fuse_mount::kernel::Errno;
+use tokio::sync::oneshot;
+
+use super::daemon::Daemon;
+use super::kernel::{Inode, Kernel, Thread};
+use super::{Backports, Focus, Generation, Setup, draw, layout};
+use crate::executor::{MS, SECOND};
+use crate::process::Process;
+use crate::simulation::{Fencing, Plan, Scenario, Simulation};
+
+const USER: u32 = 1000;
+
+/// The rule that a run checks.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Script {
+    /// Cached attributes show a peer's change.
+    Chown,
+    /// A mapping shows a local direct write, and a peer's write.
+    Overwrite,
+    /// A page that a local write has filled shows a peer's write.
+    Rewrite,
+    /// A direct read and a peer see the stores to a page that was first cached read-only.
+    Store,
+    /// A name that is cached as absent shows a peer's new file.
+    Create,
+    /// A name that a local rename has cached shows a peer's rename.
+    Rename,
+    /// A name that was cached under an earlier daemon shows a peer's unlink.
+    Inherit,
+    /// A cached listing shows a peer's new file, although the directory's mtime is restored.
+    Listing,
+    /// A write survives a crash after a peer's fsync(2).
+    Fsync,
+    /// A page can be written back while the write that has filled it is in flight.
+    EarlyWriteback,
+    /// A mapping shows a write whose page was invalidated and read again while the write was in flight.
+    Refill,
+    /// touch(1) works on an append-only file.
+    Touch,
+    /// A write by a user outside the group clears the setgid bit.
+    Setgid,
+    /// A user cannot unlink the file with which a peer has just replaced that user's own in a sticky directory.
+    Sticky,
+    /// The mtime of a store survives a crash after msync(2).
+    Mtime,
+    /// An unlink that holds the directory while a peer removes a cached name does not wait for a timeout.
+    Stall,
+    /// A blocked barrier expires the name of an open file that a peer has renamed, and leaves that file's attributes.
+    OpenName,
+    /// A revalidation that the kernel applies late does not renew a name that a blocked barrier has expired.
+    LateRenewal,
+    /// The kernel of a killed daemon has no attributes left when a peer on its host takes over.
+    Kill,
+    /// An open obeys a local chmod that a peer has seen and that the kernel has yet to apply.
+    Chmod,
+    /// A write keeps its data while another thread learns of a peer's truncation.
+    Truncation,
+    /// A mapping keeps a peer's append through a writeback.
+    Append,
+    /// An extending write keeps its data through a writeback of the last page.
+    Extension,
+    /// An open file's attributes expire within the lease, and a closed file's do not.
+    Pause,
+    /// A lookup that waits for a rename does not find the source that a peer has just replaced.
+    Move,
+    /// A node without disk and network has no mapped page left when a peer takes over.
+    Blackout,
+    /// A store is kept, or its loss reported, if the guardian fails a write to its page and a thread then reads that.
+    FailedWrite,
+    /// A peer's append survives a store and a later change of the mtime.
+    Gap,
+    /// A peer's append survives a store during a local truncation to a larger size.
+    GapBesideResize,
+    /// A store of zeroes over a peer's append, during such a truncation, reaches the file or fails msync(2).
+    ZeroesBesideResize,
+    /// An extending write keeps its data through a writeback between its reply and its return.
+    LateExtension,
+    /// A page fault succeeds after a peer's truncation, while a local one is in progress.
+    FaultBesideResize,
+    /// One node wins a rename over a name whose cached file a peer has removed. The file has a second link.
+    Replace,
+    /// One node wins a rename although the other's daemon is replaced between its lookups.
+    RenameAcrossDaemons,
+    /// One node wins a rename although the other has long lost the file's glock, and has only its name cached.
+    RenameIdleFile,
+    /// The same, with a name that the previous daemon has given to the kernel.
+    RenameInheritedName,
+    /// No daemon continues after a rollback of the disk that falls just before the write of a heartbeat.
+    Rollback,
+    /// An extending write keeps its data through a writeback that zeroes it early, and is sent after its return.
+    SlowWriteback,
+    /// An extending write keeps its data through a writeback of a page that was read between two writers.
+    ExtensionOfInheritedPage,
+    /// A splice of zeroes succeeds after each kind of writeback of its page, and after a peer's truncation.
+    SplicedZeroes,
+    /// A splice keeps its data or fails if another thread learns of a peer's truncation.
+    SpliceBesideTruncation,
+    /// The same beside a writeback of the last page.
+    SpliceBesideWriteback,
+    /// A refused splice keeps its data when it is repeated, although the thread that has learnt of the truncation
+    /// zeroes the page only then.
+    RepeatedSplice,
+    /// Beside cached writes that keep their page locked, a freeze ends, and a peer can read the frozen file.
+    FreezeBesideWrites,
+    /// A peer can read a frozen file, although a write that the freeze has waited for has given a mapping its page.
+    FreezeBesideStore,
+    /// One node at a time holds a token that both take and return by rename. The file has a second link.
+    LinkedToken,
+    /// One thread stores zeroes over its own append, on a machine so busy that probes are slow.
+    ZeroesBesideSlowProbes,
+}
+
+impl Script {
+    /// All scripts.
+    pub const ALL: &[Self] = &[
+        Self::Chown,
+        Self::Overwrite,
+        Self::Rewrite,
+        Self::Store,
+        Self::Create,
+        Self::Rename,
+        Self::Inherit,
+        Self::Listing,
+        Self::Fsync,
+        Self::EarlyWriteback,
+        Self::Refill,
+        Self::Touch,
+        Self::Setgid,
+        Self::Sticky,
+        Self::Mtime,
+        Self::Stall,
+        Self::Kill,
+        Self::Chmod,
+        Self::Truncation,
+        Self::Append,
+        Self::Extension,
+        Self::Pause,
+        Self::Move,
+        Self::Blackout,
+        Self::FailedWrite,
+        Self::Gap,
+        Self::GapBesideResize,
+        Self::ZeroesBesideResize,
+        Self::LateExtension,
+        Self::FaultBesideResize,
+        Self::Replace,
+        Self::RenameAcrossDaemons,
+        Self::Rollback,
+        Self::OpenName,
+        Self::LateRenewal,
+        Self::RenameIdleFile,
+        Self::RenameInheritedName,
+        Self::SlowWriteback,
+        Self::ExtensionOfInheritedPage,
+        Self::SplicedZeroes,
+        Self::SpliceBesideTruncation,
+        Self::SpliceBesideWriteback,
+        Self::RepeatedSplice,
+        Self::FreezeBesideWrites,
+        Self::FreezeBesideStore,
+        Self::LinkedToken,
+        Self::ZeroesBesideSlowProbes,
+    ];
+}
+
+async fn mount(sim: &Arc<Simulation>, machine: usize, setup: &Setup) -> (Thread, Arc<Fs>) {
+    let (process, (sender, mounted)) = (Process::start(sim, machine), oneshot::channel());
+    let kernel = Kernel::new(&process, setup);
+    Arc::clone(&process.clock).spawn(async move {
+        let daemon = Daemon::start(Arc::clone(&process), Arc::clone(&kernel), None, || ()).await.unwrap();
+        sender.send((kernel.new_thread(Caller::default()), Arc::clone(&daemon.fs))).ok();
+        daemon.serve().await.ok();
+        process.kill();
+    });
+    mounted.await.unwrap()
+}
+
+async fn after<T>(sim: &Simulation, milliseconds: u64, call: impl Future<Output = T>) -> T {
+    sim.sleep(milliseconds * MS).await;
+    call.await
+}
+
+/// Two mounts, each with a thread of root. A script returns whether its rule holds.
+struct Scene {
+    script: Script,
+    sim: Arc<Simulation>,
+    local: Thread,
+    fs: Arc<Fs>,
+    peer: Thread,
+    peer_fs: Arc<Fs>,
+    /// `f0` on the local mount.
+    file: Arc<Inode>,
+    /// The local thread as [`USER`].
+    user: Thread,
+}
+
+async fn play(script: Script, sim: &Arc<Simulation>, setup: &Setup) -> Result<bool, Errno> {
+    let ((local, fs), (peer, peer_fs)) = (mount(sim, 0, setup).await, mount(sim, 1, setup).await);
+    sim.sleep(SECOND).await;
+    let (file, user) = (local.walk(&[b"f0"]).await?, local.as_user(USER));
+    let scene = Scene { script, sim: Arc::clone(sim), local, fs, peer, peer_fs, file, user };
+    match script {
+        Script::Create => names::create(scene).await,
+        Script::Rename => names::rename(scene).await,
+        Script::Inherit => names::inherit(scene).await,
+        Script::Listing => names::listing(scene).await,
+        Script::Sticky => names::sticky(scene).await,
+        Script::Replace | Script::RenameAcrossDaemons => names::replace(scene).await,
+        Script::RenameIdleFile | Script::RenameInheritedName => names::rename_idle_file(scene).await,
+        Script::Move => names::lookup_beside_move(scene).await,
+        Script::OpenName => names::open_name(scene).await,
+        Script::LateRenewal => names::late_renewal(scene).await,
+        Script::LinkedToken => names::linked_token(scene).await,
+        Script::Stall => names::stall(scene).await,
+        Script::Chown => attributes::chown(scene).await,
+        Script::Touch => attributes::touch(scene).await,
+        Script::Setgid => attributes::setgid(scene).await,
+        Script::Mtime => attributes::mtime(scene).await,
+        Script::Chmod => attributes::chmod(scene).await,
+        Script::Pause => attributes::pause(scene).await,
+        Script::Overwrite => pages::overwrite(scene).await,
+        Script::Rewrite => pages::rewrite(scene).await,
+        Script::Store => pages::store(scene).await,
+        Script::EarlyWriteback => pages::early_writeback(scene).await,
+        Script::Refill => pages::refill(scene).await,
+        Script::FreezeBesideWrites => pages::freeze_beside_writes(scene).await,
+        Script::FreezeBesideStore => pages::freeze_beside_store(scene).await,
+        Script::Truncation => sizes::truncation(scene).await,
+        Script::Append => sizes::append(scene).await,
+        Script::Extension => sizes::extension(scene).await,
+        Script::Gap | Script::GapBesideResize => sizes::gap(scene).await,
+        Script::ZeroesBesideResize => sizes::zeroes_beside_resize(scene).await,
+        Script::LateExtension => sizes::late_extension(scene).await,
+        Script::SlowWriteback => sizes::slow_writeback(scene).await,
+        Script::ExtensionOfInheritedPage => sizes::extension_of_inherited_page(scene).await,
+        Script::SplicedZeroes => sizes::spliced_zeroes(scene).await,
+        Script::SpliceBesideTruncation => sizes::splice_beside_truncation(scene).await,
+        Script::RepeatedSplice => sizes::repeated_splice(scene).await,
+        Script::SpliceBesideWriteback => sizes::splice_beside_writeback(scene).await,
+        Script::FaultBesideResize => sizes::fault_beside_resize(scene).await,
+        Script::ZeroesBesideSlowProbes => sizes::zeroes_beside_slow_probes(scene).await,
+        Script::Fsync => failures::fsync(scene).await,
+        Script::Kill => failures::kill(scene).await,
+        Script::Rollback => failures::rollback(scene).await,
+        Script::Blackout => failures::blackout(scene).await,
+        Script::FailedWrite => failures::failed_write(scene).await,
+    }
+}
+
+/// Runs `script` with the switches `mutants`, without backports and with all of them.
+///
+/// # Errors
+/// The rule is broken.
+pub fn check_script(script: Script, generation: Generation, mutants: &str) -> Result<(), String> {
+    [Backports::NONE, Backports::ALL].into_iter().try_for_each(|it| check_on(script, generation, it, mutants))
+}
+
+fn check_on(script: Script, generation: Generation, backports: Backports, mutants: &str) -> Result<(), String> {
+    let (plan, setup, rng) = draw(1);
+    let fencing = if script == Script::Blackout { Fencing::Reservation } else { Fencing::SameHost };
+    let plan = Plan { scenario: Scenario::Kills, fencing, machines: 2, disk_latency_max: 100, ..plan };
+    let setup = Setup { generations: vec![generation; 2], focus: Focus::Mixed, late_percent: 0, backports, ..setup };
+    let sim = Simulation::on(layout::volume(false, false), plan, rng);
+    mutant::enable(mutants);
+    let player = Arc::clone(&sim);
+    let script = async move {
+        match play(script, &player, &setup).await {
+            Ok(true) => Ok(()),
+            Ok(false) => Err("the rule is broken".to_owned()),
+            Err(errno) => Err(format!("a call failed with errno {}", errno.0)),
+        }
+    };
+    sim.play(script).map_or(Ok(()), Err)
+}

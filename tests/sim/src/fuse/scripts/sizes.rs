@@ -1,0 +1,183 @@
+//! The scripts of the zeroes that the kernel puts beyond the end of a file.
+
+use std::sync::atomic::Ordering;
+
+use fs_core::attr::SetAttr;
+use fuse_mount::kernel::Errno;
+use libc::{O_RDONLY, O_RDWR, O_WRONLY};
+
+use super::{Scene, Script, after};
+use crate::executor::{MS, SECOND};
+use crate::fuse::kernel::PAGE_BYTES;
+use crate::fuse::known::ZEROES_IN_DOUBT;
+use crate::fuse::layout::{self, OLD_MTIME, SIZE_MIN, UNCHANGED};
+
+pub(super) async fn truncation(Scene { sim, local, peer, file, .. }: Scene) -> Result<bool, Errno> {
+    let (open, remote) = (local.open(&[b"f0"], O_RDWR).await?, peer.open(&[b"f0"], O_RDONLY).await?);
+    peer.change(&remote.inode, SetAttr { size_bytes: Some(100), ..UNCHANGED }).await?;
+    let (writer, data) = (local.delayed(100 * MS, 0), layout::pattern(7, PAGE_BYTES));
+    tokio::try_join!(writer.write(&open, 0, &data), after(&sim, 20, local.stat(&file)))?;
+    Ok(peer.read(&remote, 0..PAGE_BYTES).await? == data)
+}
+
+pub(super) async fn append(Scene { local, peer, file, .. }: Scene) -> Result<bool, Errno> {
+    let mapping = local.map(&local.open(&[b"f0"], O_RDWR).await?).await?;
+    peer.write(&*peer.open(&[b"f0"], O_WRONLY).await?, SIZE_MIN, b"peer").await?;
+    local.store(&mapping, SIZE_MIN - 4, b"data").await?;
+    local.kernel.begin_writeback(&file, 0..u64::MAX).await;
+    Ok(local.load(&mapping, SIZE_MIN - 4..SIZE_MIN + 4).await? == b"datapeer")
+}
+
+pub(super) async fn extension(Scene { sim, local, peer, file, .. }: Scene) -> Result<bool, Errno> {
+    let (open, writer) = (local.open(&[b"f0"], O_RDWR).await?, local.delayed(100 * MS, 0));
+    local.store(&local.map(&open).await?, SIZE_MIN - 4, b"data").await?;
+    let writeback = after(&sim, 20, local.kernel.begin_writeback(&file, 0..u64::MAX));
+    tokio::join!(writer.write(&open, SIZE_MIN, b"more"), writeback).0?;
+    Ok(peer.read(&peer.open(&[b"f0"], O_RDONLY).await?, SIZE_MIN - 4..SIZE_MIN + 4).await? == b"datamore")
+}
+
+pub(super) async fn gap(Scene { script, sim, local, peer, file, .. }: Scene) -> Result<bool, Errno> {
+    let mapping = local.map(&local.open(&[b"f0"], O_RDWR).await?).await?;
+    peer.write(&*peer.open(&[b"f0"], O_WRONLY).await?, SIZE_MIN, b"peer").await?;
+    let (store, resizer) = (local.store(&mapping, SIZE_MIN - 4, b"data"), local.delayed(0, 500 * MS));
+    if script == Script::Gap {
+        store.await?;
+        local.change(&file, OLD_MTIME).await?;
+    } else {
+        let resize = resizer.change(&file, SetAttr { size_bytes: Some(SIZE_MIN + 8), ..UNCHANGED });
+        tokio::try_join!(resize, after(&sim, 50, store))?;
+    }
+    match local.sync(&mapping.0, true).await {
+        Err(ZEROES_IN_DOUBT) if script == Script::GapBesideResize => {}
+        synced => synced?,
+    }
+    Ok(peer.read(&peer.open(&[b"f0"], O_RDONLY).await?, SIZE_MIN - 4..SIZE_MIN + 4).await? == b"datapeer")
+}
+
+pub(super) async fn zeroes_beside_resize(Scene { sim, local, peer, file, .. }: Scene) -> Result<bool, Errno> {
+    let mapping = local.map(&local.open(&[b"f0"], O_RDWR).await?).await?;
+    peer.write(&*peer.open(&[b"f0"], O_WRONLY).await?, SIZE_MIN, &[1; 16]).await?;
+    let (store, resizer) = (local.store(&mapping, SIZE_MIN, &[0; 16]), local.delayed(0, 500 * MS));
+    let resize = resizer.change(&file, SetAttr { size_bytes: Some(SIZE_MIN + 32), ..UNCHANGED });
+    tokio::try_join!(resize, after(&sim, 50, store))?;
+    let is_reported = local.sync(&mapping.0, true).await.is_err();
+    let found = peer.read(&peer.open(&[b"f0"], O_RDONLY).await?, SIZE_MIN..SIZE_MIN + 16).await?;
+    Ok(found == [u8::from(is_reported); 16])
+}
+
+pub(super) async fn late_extension(Scene { sim, local, peer, file, .. }: Scene) -> Result<bool, Errno> {
+    let (open, writer) = (local.open(&[b"f0"], O_RDWR).await?, local.delayed(0, 50 * MS));
+    writer.store(&local.map(&open).await?, SIZE_MIN - 4, b"data").await?;
+    let writeback = after(&sim, 20, local.kernel.write_back_late(&file, 100 * MS));
+    tokio::join!(writer.write(&open, SIZE_MIN, b"more"), writeback).0?;
+    Ok(peer.read(&peer.open(&[b"f0"], O_RDONLY).await?, SIZE_MIN - 4..SIZE_MIN + 4).await? == b"datamore")
+}
+
+pub(super) async fn slow_writeback(Scene { sim, local, peer, file, .. }: Scene) -> Result<bool, Errno> {
+    let (open, writer) = (local.open(&[b"f0"], O_RDWR).await?, local.delayed(100 * MS, 0));
+    let mapping = local.map(&open).await?;
+    local.store(&mapping, SIZE_MIN - 4, b"data").await?;
+    let writeback = after(&sim, 20, local.kernel.write_back_late(&file, 300 * MS));
+    tokio::join!(writer.write(&open, SIZE_MIN, b"more"), writeback).0?;
+    match local.sync(&open, true).await {
+        Err(ZEROES_IN_DOUBT) => {}
+        synced => synced?,
+    }
+    Ok(peer.read(&peer.open(&[b"f0"], O_RDONLY).await?, SIZE_MIN - 4..SIZE_MIN + 4).await? == b"datamore")
+}
+
+pub(super) async fn extension_of_inherited_page(Scene { sim, local, peer, file, .. }: Scene) -> Result<bool, Errno> {
+    let writer = local.delayed(0, 50 * MS);
+    writer.write(&*writer.open(&[b"f0"], O_RDWR).await?, 0, &layout::pattern(7, PAGE_BYTES)).await?;
+    sim.sleep(100 * MS).await;
+    writer.read(&writer.open(&[b"f0"], O_RDONLY).await?, SIZE_MIN - 4..SIZE_MIN).await?;
+    let open = writer.open(&[b"f0"], O_RDWR).await?;
+    writer.store(&local.map(&open).await?, SIZE_MIN - 4, b"data").await?;
+    let writeback = after(&sim, 20, local.kernel.write_back_late(&file, 100 * MS));
+    tokio::join!(writer.write(&open, SIZE_MIN, b"more"), writeback).0?;
+    Ok(peer.read(&peer.open(&[b"f0"], O_RDONLY).await?, SIZE_MIN - 4..SIZE_MIN + 4).await? == b"datamore")
+}
+
+pub(super) async fn spliced_zeroes(Scene { local, peer, file, .. }: Scene) -> Result<bool, Errno> {
+    let (open, remote) = (local.open(&[b"f0"], O_RDWR).await?, peer.open(&[b"f0"], O_RDONLY).await?);
+    let mapping = local.map(&open).await?;
+    for (round, end) in (SIZE_MIN..).step_by(4).take(5).enumerate() {
+        local.store(&mapping, end - 4, b"data").await?;
+        match round {
+            0 => local.sync(&open, true).await?,
+            1 => local.unmap(local.map(&open).await?).await,
+            2 => drop(peer.read(&remote, 0..4).await?),
+            3 => {
+                peer.change(&remote.inode, SetAttr { size_bytes: Some(end + 100), ..UNCHANGED }).await?;
+                local.stat(&file).await?;
+                peer.change(&remote.inode, SetAttr { size_bytes: Some(end), ..UNCHANGED }).await?;
+                local.read(&open, end - 4..end).await?;
+            }
+            _ => {}
+        }
+        if local.splicing().write(&open, end, &[0; 4]).await == Err(Errno::INTR) {
+            return Ok(false);
+        }
+    }
+    Ok(peer.read(&remote, SIZE_MIN + 12..SIZE_MIN + 20).await? == b"data\0\0\0\0")
+}
+
+pub(super) async fn splice_beside_truncation(Scene { sim, local, peer, file, .. }: Scene) -> Result<bool, Errno> {
+    let (open, remote) = (local.open(&[b"f0"], O_RDWR).await?, peer.open(&[b"f0"], O_RDONLY).await?);
+    peer.change(&remote.inode, SetAttr { size_bytes: Some(100), ..UNCHANGED }).await?;
+    let (writer, data) = (local.delayed(100 * MS, 0).splicing(), layout::pattern(7, PAGE_BYTES));
+    let (written, _) = tokio::join!(writer.write(&open, 0, &data), after(&sim, 20, local.stat(&file)));
+    Ok(written == Err(Errno::INTR) || peer.read(&remote, 0..PAGE_BYTES).await? == data)
+}
+
+pub(super) async fn repeated_splice(Scene { sim, local, peer, .. }: Scene) -> Result<bool, Errno> {
+    let (open, remote) = (local.open(&[b"f0"], O_RDWR).await?, peer.open(&[b"f0"], O_RDONLY).await?);
+    peer.link(&[b"f0"], &[b"d0", b"a"]).await?;
+    peer.change(&remote.inode, SetAttr { size_bytes: Some(100), ..UNCHANGED }).await?;
+    // The stall outlasts the first refusal, and ends between the copy and the request of the second write.
+    local.kernel.truncation_stall.store(SECOND, Ordering::Relaxed);
+    let data = [&[7; PAGE_BYTES as usize - 1][..], &[0]].concat();
+    let (eager, slow) = (local.delayed(0, 0).splicing(), local.delayed(2 * SECOND, 0).splicing());
+    let write = async {
+        sim.until(MS, || local.kernel.truncation_stall.load(Ordering::Relaxed) == 0).await;
+        for writer in [&eager, &slow, &eager] {
+            match writer.write(&open, 0, &data).await {
+                // The daemon invalidates the page of a failed write, which must not be that of the next one.
+                Err(Errno::INTR) => sim.sleep(10 * MS).await,
+                written => return written.map(|_| true),
+            }
+        }
+        Ok(false)
+    };
+    let (is_written, _) = tokio::join!(write, local.walk(&[b"d0", b"a"]));
+    Ok(is_written? && peer.read(&remote, 0..PAGE_BYTES).await? == data)
+}
+
+pub(super) async fn splice_beside_writeback(Scene { sim, local, peer, file, .. }: Scene) -> Result<bool, Errno> {
+    let (open, writer) = (local.open(&[b"f0"], O_RDWR).await?, local.delayed(100 * MS, 0).splicing());
+    local.store(&local.map(&open).await?, SIZE_MIN - 4, b"data").await?;
+    let writeback = after(&sim, 20, local.kernel.begin_writeback(&file, 0..u64::MAX));
+    let expected: &[u8] = match tokio::join!(writer.write(&open, SIZE_MIN, b"more"), writeback).0 {
+        Err(Errno::INTR) => b"data",
+        written => written.map(|_| b"datamore")?,
+    };
+    Ok(peer.read(&peer.open(&[b"f0"], O_RDONLY).await?, SIZE_MIN - 4..SIZE_MIN + 4).await? == expected)
+}
+
+pub(super) async fn fault_beside_resize(Scene { sim, local, peer, file, .. }: Scene) -> Result<bool, Errno> {
+    let mapping = local.map(&local.open(&[b"f0"], O_RDWR).await?).await?;
+    peer.change(&peer.walk(&[b"f0"]).await?, SetAttr { size_bytes: Some(100), ..UNCHANGED }).await?;
+    let resizer = local.delayed(3 * SECOND, 0);
+    let resize = resizer.change(&file, SetAttr { size_bytes: Some(200), ..UNCHANGED });
+    let (resized, loaded) = tokio::join!(resize, after(&sim, 20, local.load(&mapping, 0..4)));
+    resized.map(|()| loaded.is_ok())
+}
+
+pub(super) async fn zeroes_beside_slow_probes(Scene { local, file, .. }: Scene) -> Result<bool, Errno> {
+    let open = local.open(&[b"f0"], O_RDWR).await?;
+    let (mapping, end) = (local.map(&open).await?, local.stat(&file).await?.size_bytes);
+    local.kernel.call_delay.store(100 * MS, Ordering::Relaxed);
+    local.write(&open, end, b"data").await?;
+    local.store(&mapping, end, &[0; 4]).await?;
+    Ok(local.sync(&open, true).await.is_ok() && local.read(&open, end..end + 4).await? == [0; 4])
+}
