@@ -101,6 +101,8 @@ mutant::declare! {
         ExposeAfterSlowProbe,
         /// A read fails if a local resize waits for it, after a peer has resized the file.
         FailReadBesideResize,
+        /// Such a read(2) gets zeroes instead of EOF.
+        ReadZeroesBesideResize,
         /// A write-through fails while its pages may be dirty.
         RereadFailedWrite,
         /// msync(2) does not make the new mtime durable.

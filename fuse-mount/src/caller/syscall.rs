@@ -23,6 +23,8 @@ impl IoForm {
 pub(super) enum SyscallKind {
     Read(IoForm),
     Write(IoForm),
+    /// Moves data between two descriptors.
+    Splice,
     IoSubmit,
     /// Can truncate a file.
     Truncate,
@@ -50,6 +52,7 @@ const CALLS: &[(SyscallKind, Abi, &[c_long])] = &[
     (SyscallKind::Write(IoForm::Positioned), Abi::Native, &[libc::SYS_pwrite64]),
     (SyscallKind::Write(IoForm::Vectored), Abi::Native, &[libc::SYS_writev]),
     (SyscallKind::Write(IoForm::VectoredPositioned), Abi::Native, &[libc::SYS_pwritev, libc::SYS_pwritev2]),
+    (SyscallKind::Splice, Abi::Native, &[libc::SYS_splice, libc::SYS_sendfile, libc::SYS_copy_file_range]),
     (SyscallKind::IoSubmit, Abi::Native, &[libc::SYS_io_submit]),
     (
         SyscallKind::Truncate,
@@ -157,10 +160,15 @@ impl SystemCall {
         self.number.map(|SyscallNumber(number)| SyscallNumber(number & !X32_BIT))
     }
 
-    /// Whether this is known to be a rename without `RENAME_EXCHANGE`.
-    pub(super) fn is_move(&self) -> bool {
-        let lacks_flag = self.registers.get(4).is_some_and(|flags| flags & u64::from(libc::RENAME_EXCHANGE) == 0);
-        let is_rename = |number: &SyscallNumber| number.is(SyscallKind::Rename, Abi::Native);
-        self.user_number().filter(is_rename).is_some_and(|number| number.0 != libc::SYS_renameat2 || lacks_flag)
+    /// Whether this is known to be a call that reads a file. A page fault shows the number -1.
+    pub(super) fn is_read(&self) -> bool {
+        let reads = |kind| matches!(kind, SyscallKind::Read(_) | SyscallKind::Splice);
+        self.user_number().is_some_and(|number| number.kinds(Abi::Native).chain(number.kinds(Abi::Compat)).any(reads))
+    }
+
+    /// Whether this is known to be a rename with `RENAME_EXCHANGE`.
+    pub(super) fn is_exchange(&self) -> bool {
+        let has_flag = self.registers.get(4).is_some_and(|flags| flags & u64::from(libc::RENAME_EXCHANGE) != 0);
+        has_flag && self.user_number().is_some_and(|number| number.0 == libc::SYS_renameat2)
     }
 }

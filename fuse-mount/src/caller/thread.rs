@@ -52,9 +52,14 @@ pub(crate) fn is_in_rename(thread: u32) -> Option<bool> {
     }
 }
 
-/// Whether `thread` is known to be in a rename without `RENAME_EXCHANGE`.
-pub(crate) fn is_in_move(thread: u32) -> bool {
-    system_call(thread).is_some_and(|call| call.is_move())
+/// Whether `thread` is known to be in a rename with `RENAME_EXCHANGE`.
+pub(crate) fn is_in_exchange(thread: u32) -> bool {
+    system_call(thread).is_some_and(|call| call.is_exchange())
+}
+
+/// Whether `thread` is known to sleep in a call that reads a file.
+pub(crate) fn is_in_read(thread: u32) -> bool {
+    system_call(thread).is_some_and(|call| call.is_read())
 }
 
 /// Whether `thread` is blocked in statx(2) or fstatat(2).
@@ -88,6 +93,14 @@ mod tests {
         for number in [248, libc::SYS_io_uring_enter, 9999] {
             assert_eq!(is_write(&call(number)), None);
         }
+    }
+
+    #[test]
+    fn neither_a_page_fault_nor_a_write_counts_as_a_read() {
+        let is_read = |text: String| SystemCall::parse(&text).is_read();
+        let call = |number: libc::c_long| format!("{number} 0x3 0x0 0x0 0x0 0x0 0x0 0x7ffd 0x7f00");
+        assert!(is_read(call(libc::SYS_pread64)) && is_read(call(libc::SYS_sendfile)));
+        assert!(!is_read(call(libc::SYS_write)) && !is_read("-1 0x7ffd 0x7f00".to_owned()));
     }
 
     #[test]

@@ -55,6 +55,11 @@ pub trait Kernel: std::fmt::Debug + Send + Sync {
     /// Whether the truncation that `thread` waits for comes from the kernel, inside a write call. `None`: the daemon
     /// cannot see the thread, or does not know its call.
     fn truncates_in_write(&self, thread: u32) -> KernelCall<Option<bool>>;
+    /// Whether `thread` is known to sleep in a call that reads a file, such as read(2) or sendfile(2).
+    fn is_in_read(&self, _thread: u32) -> KernelCall<bool> {
+        Box::pin(std::future::ready(false))
+    }
+
     /// Whether `thread` is known to be in statx(2) or fstatat(2).
     fn is_in_stat(&self, _thread: u32) -> KernelCall<bool> {
         Box::pin(std::future::ready(false))
@@ -62,11 +67,11 @@ pub trait Kernel: std::fmt::Debug + Send + Sync {
 
     /// Whether `thread` is in rename(2) or a variant of it, if the daemon can see its call.
     fn is_in_rename(&self, thread: u32) -> KernelCall<Option<bool>>;
-    /// Whether `thread` is known to be in a rename without `RENAME_EXCHANGE`.
-    fn is_in_move(&self, thread: u32) -> KernelCall<bool> {
-        let is_in_rename = self.is_in_rename(thread);
-        Box::pin(async { is_in_rename.await == Some(true) })
+    /// Whether `thread` is known to be in a rename with `RENAME_EXCHANGE`.
+    fn is_in_exchange(&self, _thread: u32) -> KernelCall<bool> {
+        Box::pin(std::future::ready(false))
     }
+
     /// Whether `thread` is known to be a worker of io_uring.
     fn is_io_worker(&self, _thread: u32) -> KernelCall<bool> {
         Box::pin(std::future::ready(false))

@@ -88,6 +88,7 @@ fn scripted_races_detect_their_mutant_on_each_affected_kernel() {
         (Script::SpliceBesideWriteback, "CacheReadWrite,TrustUnsettledZeroes", None),
         (Script::RepeatedSplice, "CacheReadWrite,ForgetShrinkers", None),
         (Script::FaultBesideResize, "FailReadBesideResize", None),
+        (Script::ReadBesideExtension, "ReadZeroesBesideResize", None),
         (Script::FreezeBesideStore, "WriteAtFreezeBarrier", OLD),
         (Script::FreezeBesideWrites, "CacheReadWrite,CacheLockedPage", None),
         (Script::Blackout, "IgnoreBlockedPages", None),

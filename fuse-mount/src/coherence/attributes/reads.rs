@@ -10,7 +10,7 @@ use fs_core::fs::Fs;
 
 use crate::coherence::cache::KernelCache;
 use crate::coherence::kernel::Action;
-use crate::kernel::{Errno, FuseNodeId};
+use crate::kernel::{Errno, FuseNodeId, requester};
 
 /// If the kernel discards this many sizes, over at least this time, a local resize is in progress. That resize may be
 /// waiting for the read.
@@ -48,11 +48,27 @@ impl KernelCache {
         if may_be_stale != Some(true) || mutant!(SkipShortRead) {
             return Ok(());
         }
-        if !self.delay_read(fs, ino, end, |i_size, size| i_size > size).await? {
-            // As on a local filesystem, a read that races with a resize can return zeroes instead of EOF.
-            self.invalidate_tail(node, end);
+        let lower_size = async || self.delay_read(fs, ino, end, |i_size, size| i_size > size).await;
+        if lower_size().await? {
+            return Ok(());
         }
-        Ok(())
+        // A local resize keeps `i_size` as it is. An error would kill a page fault with SIGBUS, and a mapping shows
+        // zeroes beyond EOF anyway.
+        if !self.serves_read_call().await || mutant!(ReadZeroesBesideResize) {
+            self.invalidate_tail(node, end);
+            return Ok(());
+        }
+        // The resize may be waiting for these pages. The error unlocks them, and the kernel repeats a readahead.
+        let await_resize = async {
+            while !lower_size().await? {}
+            Ok(())
+        };
+        self.clock.timeout(READ_MAX, await_resize).await.unwrap_or(Err(Errno::INTR))
+    }
+
+    async fn serves_read_call(&self) -> bool {
+        let Some(kernel) = self.kernel() else { return false };
+        kernel.is_in_read(requester::thread()).await
     }
 
     /// Refreshes `i_size` for as long as it `contradicts` both the `end` of a read and the size of the file. Returns

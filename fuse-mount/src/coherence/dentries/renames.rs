@@ -1,4 +1,4 @@
-//! Lets only one node succeed when several rename a file to the same new name.
+//! Lets only one node succeed when several rename a file or directory to the same new name.
 //!
 //! The kernel looks up the old name and then the new one. If a peer renames the file in between, both lead to one
 //! inode, and the kernel reports success without a request, as for two hard links. So a lookup fails once with ESTALE
@@ -74,7 +74,7 @@ impl CacheTable {
             Some(false) => (LookupDecision::Show, node, 0),
             Some(true) if is_moved && self.repeats_rename(thread, name) => (LookupDecision::Hide, node, 0),
             _ if is_moved => (LookupDecision::Repeat, FuseNodeId(0), 2),
-            // A directory or symlink may be only a component of a path, so it does not count as the old name.
+            // A directory or symlink may be only a component of a path, so the lookup of the old name may still come.
             _ if left == 2 && matches!(kind, FileKind::Directory | FileKind::Symlink) => {
                 (LookupDecision::Show, node, left)
             }
@@ -169,15 +169,15 @@ impl KernelCache {
     ) -> LookupDecision {
         let thread = requester::thread();
         let node = FuseNodeId(attr.ino.get());
-        let is_file = attr.kind != FileKind::Directory && name.1 != b".";
+        let is_entry = !matches!(name.1, b"." | b"..");
         let (is_repetition, has_old_name, is_contended, is_ambiguous) = {
             let table = self.table.lock();
             let now = self.now();
             let is_repetition = table.repeats_rename(thread, name);
-            if thread == 0 || !is_file && !is_repetition || mutant!(IgnoreOldName) {
+            if thread == 0 || !is_entry && !is_repetition || mutant!(IgnoreOldName) {
                 return LookupDecision::Show;
             }
-            let has_old_name = is_file && table.may_hold_old_name(thread, name, node, now);
+            let has_old_name = is_entry && table.may_hold_old_name(thread, name, node, now);
             // The old name may be another hard link. Also, the record of a dentry may have expired during a slow
             // lookup.
             let is_contended = has_old_name && (table.is_contended(node, now) || table.is_contended(name.0, now));
@@ -186,15 +186,17 @@ impl KernelCache {
                 || table.may_continue_call(thread, name, requester::intent().sequence);
             (is_repetition, has_old_name, is_contended, is_ambiguous && !is_repetition)
         };
-        let is_moved = has_old_name && attr.nlink == 1;
+        let is_moved = has_old_name && (attr.nlink == 1 || attr.kind == FileKind::Directory);
         let kernel = self.kernel().filter(|_| is_moved || is_ambiguous || is_repetition);
         let is_rename = OptionFuture::from(kernel.map(|kernel| kernel.is_in_rename(thread))).await.flatten();
         let mut is_moved = is_moved || is_ambiguous && is_rename.is_some();
-        // Only the daemon can tell a second link from a second lost race, so a repetition must reach it. An exchange
-        // would fail without its target.
-        if let Some(kernel) = kernel.filter(|_| is_repetition && has_old_name && !is_moved && !mutant!(TrustSecondLink))
-        {
-            is_moved = is_rename == Some(true) && kernel.is_in_move(thread).await;
+        if let Some(kernel) = kernel.filter(|_| is_repetition && has_old_name && is_rename == Some(true)) {
+            if kernel.is_in_exchange(thread).await {
+                // An exchange would fail with ENOENT without its target, so that is not hidden.
+                return self.table.lock().decide_lookup((thread, None), name, (node, attr.kind, is_moved), self.now());
+            }
+            // Only the daemon can tell a second link from a second lost race, so a repetition must reach it.
+            is_moved |= !mutant!(TrustSecondLink);
         }
         // An io_uring worker whose operation is unknown may be renaming. ESTALE is better than a second winner.
         if let Some(kernel) = kernel.filter(|_| is_contended && !is_moved && is_rename.is_none()) {

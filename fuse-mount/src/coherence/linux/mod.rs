@@ -129,6 +129,10 @@ impl Kernel for Linux {
         self.spawn_call(move |_| caller::truncates_in_write(thread))
     }
 
+    fn is_in_read(&self, thread: u32) -> KernelCall<bool> {
+        self.spawn_call(move |_| caller::is_in_read(thread))
+    }
+
     fn is_in_stat(&self, thread: u32) -> KernelCall<bool> {
         self.spawn_call(move |_| caller::is_in_stat(thread))
     }
@@ -137,8 +141,8 @@ impl Kernel for Linux {
         self.spawn_call(move |_| caller::is_in_rename(thread))
     }
 
-    fn is_in_move(&self, thread: u32) -> KernelCall<bool> {
-        self.spawn_call(move |_| caller::is_in_move(thread))
+    fn is_in_exchange(&self, thread: u32) -> KernelCall<bool> {
+        self.spawn_call(move |_| caller::is_in_exchange(thread))
     }
 
     fn is_io_worker(&self, thread: u32) -> KernelCall<bool> {

@@ -437,6 +437,32 @@ def rename_race(local, peer):
     return all(found == [FileNotFoundError] for found in errors)
 
 
+def directory_token(local, peer):
+    """Two threads on each node take a directory by renaming it, and then return it."""
+    os.mkdir(f"{local}/free")
+    wins, errors = [], []
+
+    def compete(root):
+        while len(wins) < 300 and not errors:
+            try:
+                os.rename(f"{root}/free", f"{root}/held")
+            except FileNotFoundError:
+                continue
+            wins.append(root)
+            try:
+                os.rename(f"{root}/held", f"{root}/free")
+            except OSError as error:
+                errors.append(error)
+            time.sleep(len(wins) % 5 / 1000)
+
+    threads = [threading.Thread(target=compete, args=(root,)) for root in (local, peer) * 2]
+    for thread in threads:
+        thread.start()
+    for thread in threads:
+        thread.join()
+    return not errors and set(wins) == {local, peer}
+
+
 def locked_root(local, peer):
     return locked_directory(os.path.dirname(local), os.path.dirname(peer))
 

@@ -169,10 +169,19 @@ impl Thread {
             return self.read_direct(file, bytes, None).await;
         }
         self.refresh(inode, fields::SIZE, Some(file.opened.handle)).await?;
+        self.read_cached(file, bytes).await
+    }
+
+    /// The part of a cached pread(2) that follows the check of the attributes.
+    pub(in super::super) async fn read_cached(&self, file: &Arc<File>, bytes: Range<u64>) -> Result<Vec<u8>, Errno> {
+        let inode = &file.inode;
         if bytes.start >= inode.size() {
             return Ok(Vec::new());
         }
-        let page = self.read_page(file, bytes.start / PAGE_BYTES).await?;
+        self.kernel.readers.lock().insert(self.id);
+        let page = self.read_page(file, bytes.start / PAGE_BYTES).await;
+        self.kernel.readers.lock().remove(&self.id);
+        let page = page?;
         let within_file = bytes.start..inode.size().clamp(bytes.start, bytes.end);
         Ok(page.state.lock().data[within_page(&within_file)].to_vec())
     }

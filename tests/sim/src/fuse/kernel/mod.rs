@@ -129,6 +129,8 @@ pub(super) struct Kernel {
     waiting_probes: Mutex<BTreeSet<u32>>,
     /// Whether the last request of each thread has come from a rename.
     renamers: Mutex<BTreeMap<u32, bool>>,
+    /// The threads whose read(2) waits for a page.
+    readers: Mutex<BTreeSet<u32>>,
     /// See [`Thread::applying`].
     appliers: Mutex<BTreeMap<u32, Weak<Applying>>>,
     /// For a script: how long the next thread that stores a new size is preempted before it truncates the pages.
@@ -171,6 +173,7 @@ impl Kernel {
             write_buffers: Mutex::default(),
             waiting_probes: Mutex::default(),
             renamers: Mutex::default(),
+            readers: Mutex::default(),
             appliers: Mutex::default(),
             truncation_stall: AtomicU64::new(0),
             is_in_truncation_stall: AtomicBool::new(false),

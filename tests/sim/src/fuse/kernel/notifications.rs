@@ -242,6 +242,10 @@ impl simulation::Kernel for Connection {
         }))
     }
 
+    fn is_in_read(&self, thread: u32) -> KernelCall<bool> {
+        or_default(self.call(FuseNodeId::ROOT, async move |kernel, _| kernel.readers.lock().contains(&thread)))
+    }
+
     fn is_in_rename(&self, thread: u32) -> KernelCall<Option<bool>> {
         or_default(self.call(FuseNodeId::ROOT, async move |kernel, _| kernel.renamers.lock().get(&thread).copied()))
     }

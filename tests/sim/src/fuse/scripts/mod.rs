@@ -122,6 +122,8 @@ pub enum Script {
     LinkedToken,
     /// One thread stores zeroes over its own append, on a machine so busy that probes are slow.
     ZeroesBesideSlowProbes,
+    /// A read(2) that a peer's truncation overtakes finds EOF, although a local write is extending the file.
+    ReadBesideExtension,
 }
 
 impl Script {
@@ -174,6 +176,7 @@ impl Script {
         Self::FreezeBesideStore,
         Self::LinkedToken,
         Self::ZeroesBesideSlowProbes,
+        Self::ReadBesideExtension,
     ];
 }
 
@@ -251,6 +254,7 @@ async fn play(script: Script, sim: &Arc<Simulation>, setup: &Setup) -> Result<bo
         Script::SpliceBesideTruncation => sizes::splice_beside_truncation(scene).await,
         Script::RepeatedSplice => sizes::repeated_splice(scene).await,
         Script::SpliceBesideWriteback => sizes::splice_beside_writeback(scene).await,
+        Script::ReadBesideExtension => sizes::read_beside_extension(scene).await,
         Script::FaultBesideResize => sizes::fault_beside_resize(scene).await,
         Script::ZeroesBesideSlowProbes => sizes::zeroes_beside_slow_probes(scene).await,
         Script::Fsync => failures::fsync(scene).await,

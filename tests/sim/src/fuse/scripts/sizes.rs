@@ -4,7 +4,7 @@ use std::sync::atomic::Ordering;
 
 use fs_core::attr::SetAttr;
 use fuse_mount::kernel::Errno;
-use libc::{O_RDONLY, O_RDWR, O_WRONLY};
+use libc::{O_DIRECT, O_RDONLY, O_RDWR, O_WRONLY};
 
 use super::{Scene, Script, after};
 use crate::executor::{MS, SECOND};
@@ -180,4 +180,35 @@ pub(super) async fn zeroes_beside_slow_probes(Scene { local, file, .. }: Scene) 
     local.write(&open, end, b"data").await?;
     local.store(&mapping, end, &[0; 4]).await?;
     Ok(local.sync(&open, true).await.is_ok() && local.read(&open, end..end + 4).await? == [0; 4])
+}
+
+pub(super) async fn read_beside_extension(Scene { sim, local, peer, file, .. }: Scene) -> Result<bool, Errno> {
+    let (open, remote) = (local.open(&[b"f0"], O_RDWR).await?, peer.open(&[b"f0"], O_RDONLY | O_DIRECT).await?);
+    local.stat(&file).await?;
+    // The kernel begins a local resize before the READ, and sends it long afterwards.
+    for (stall_ms, is_write) in [(500, true), (500, false), (5000, true), (5000, false)] {
+        peer.change(&remote.inode, SetAttr { size_bytes: Some(SIZE_MIN), ..UNCHANGED }).await?;
+        local.stat(&file).await?;
+        peer.change(&remote.inode, SetAttr { size_bytes: Some(100), ..UNCHANGED }).await?;
+        let resizer = local.delayed(stall_ms * MS, 0);
+        let resize = async {
+            if is_write {
+                resizer.write(&open, 3 * PAGE_BYTES, b"more").await.map(drop)
+            } else {
+                resizer.change(&file, SetAttr { size_bytes: Some(3 * PAGE_BYTES), ..UNCHANGED }).await
+            }
+        };
+        let read = async {
+            // The reader has checked the attributes before the truncation.
+            let found = match after(&sim, 20, local.read_cached(&open, 200..204)).await {
+                Err(Errno::INTR) if stall_ms > 2000 => Vec::new(),
+                found => found?,
+            };
+            Ok(found.is_empty() || found == peer.read(&remote, 200..204).await?)
+        };
+        if !tokio::try_join!(resize, read)?.1 {
+            return Ok(false);
+        }
+    }
+    Ok(true)
 }
