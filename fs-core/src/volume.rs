@@ -183,12 +183,13 @@ impl Volume {
             self.note_change(dir);
         }
         let guard = self.glocks.lock_uncommitted(Name::inode(dir), mode).await?;
+        let dinode = self.dinode(dir).await?;
         if guard.served_transaction() != 0 {
-            let is_parent = name == b"..";
-            let last = if is_parent { u64::MAX } else { self.journal.entry_changes.last(EntryHash::of(dir, name)) };
+            // A rename can also move or replace the directory itself.
+            let is_affected = name == b".." || dinode.nlink == 0;
+            let last = if is_affected { u64::MAX } else { self.journal.entry_changes.last(EntryHash::of(dir, name)) };
             self.glocks.await_served_commit(&guard, last).await?;
         }
-        let dinode = self.dinode(dir).await?;
         Ok((guard, dinode))
     }
 
