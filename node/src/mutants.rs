@@ -35,5 +35,7 @@ mutant::declare! {
         FrontendKeepsSharedCache,
         /// Deferred mode admits nodes that cache the file.
         DeferredBesideReaders,
+        /// A node that steps aside drops the timestamps of its writes in deferred mode.
+        StepAsideWithoutTimes,
     }
 }

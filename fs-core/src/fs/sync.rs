@@ -42,6 +42,15 @@ impl Fs {
         boxed(move || self.volume.journal.sync())
     }
 
+    /// Records the times of this node's writes in deferred mode, just before it leaves without having reached its peers.
+    ///
+    /// # Errors
+    /// Device errors, `Withdrawn`.
+    #[doc(hidden)]
+    pub fn write_times_without_peers(&self) -> OpFuture<'_, ()> {
+        boxed(move || crate::peers::deferred::write_times_without_peers(&self.volume))
+    }
+
     /// Makes the peers' changes of `ino` durable with a call, or by taking its glock: a peer writes back before it
     /// demotes.
     pub(super) async fn sync_peers(&self, ino: InodeNo) -> Result<(), FsError> {

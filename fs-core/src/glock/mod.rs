@@ -86,6 +86,9 @@ pub struct Glocks {
     served_commits: served::ServedCommits,
     /// The files that this node has written in deferred mode, with the timestamps that their dinodes still lack.
     pub(crate) pending_timestamps: Mutex<BTreeMap<InodeNo, PendingTimestamp>>,
+    /// Shared while a demotion writes or removes one of those timestamps. Its exclusive holder thus knows that the node
+    /// stays in deferred mode for all these files.
+    pub(crate) writing_times: tokio::sync::RwLock<()>,
     inbox: Option<payload::PayloadInbox>,
     /// See [`Glocks::with_retention`].
     is_referenced: Box<dyn Fn(InodeNo) -> bool + Send + Sync>,
@@ -127,6 +130,7 @@ impl Glocks {
             watches: Watches::default(),
             served_commits: served::ServedCommits::default(),
             pending_timestamps: Mutex::default(),
+            writing_times: tokio::sync::RwLock::default(),
             inbox: None,
             is_referenced,
             table: Mutex::default(),

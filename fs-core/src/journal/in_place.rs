@@ -145,7 +145,8 @@ impl Journal {
         Ok(())
     }
 
-    /// Gives `image`, which is on the disk and in no log, the timestamps of `dinode`. No peer writes it meanwhile.
+    /// Gives `image`, which is on the disk and in no log, the timestamps of `dinode`. Peers may change
+    /// nothing else in it meanwhile.
     pub(crate) async fn write_times_in_place(&self, image: &[u8], dinode: &Dinode) -> Result<(), FsError> {
         let addr = dinode.ino.addr();
         let mut new = IoBuf::copied_from(image);

@@ -1,7 +1,7 @@
 //! Demotes from [deferred mode](crate::ops::deferred), which flushes this node's writes, and writes the time of the
 //! last one to the dinode.
 
-use futures_util::future::join;
+use futures_util::future::{join, join_all};
 
 use crate::error::{FsError, unless_unreadable};
 use crate::format::dinode::Dinode;
@@ -22,15 +22,34 @@ pub(super) async fn flush_writes(volume: &Volume) -> Result<(), FsError> {
 /// [`Name::deferred`].
 pub(super) async fn write_back(volume: &Volume, ino: InodeNo) -> Result<(), FsError> {
     let Some(pending) = volume.glocks.pending_timestamps.lock().get(&ino).copied() else { return Ok(()) };
-    let (flushed, written) = join(flush_writes(volume), write_times(volume, ino, pending)).await;
+    let write_in_turn = async {
+        let times_lock = volume.glocks.lock(Name::times(ino), Mode::Exclusive).await?;
+        let _guard = volume.glocks.writing_times.read().await;
+        write_times(volume, ino, pending).await?;
+        times_lock.demote(Mode::Unlocked);
+        Ok(())
+    };
+    let (flushed, written) = join(flush_writes(volume), write_in_turn).await;
     flushed.and(written)?;
+    let _guard = volume.glocks.writing_times.read().await;
     volume.glocks.pending_timestamps.lock().remove(&ino);
     Ok(())
 }
 
+/// Writes all pending timestamps without [`Name::times`], which a node cannot get while it is cut off from its peers.
+///
+/// The node still holds deferred mode, so a peer can change nothing in these dinodes but the timestamps. Those share
+/// the first sector with the checksum, so either of two concurrent writes leaves a valid dinode.
+pub(crate) async fn write_times_without_peers(volume: &Volume) -> Result<(), FsError> {
+    let _guard = volume.glocks.writing_times.write().await;
+    let files = volume.glocks.pending_timestamps.lock().clone();
+    // The present time is no earlier than that of a peer's write which this one may replace.
+    let write = |(ino, pending)| write_times(volume, ino, PendingTimestamp { written: volume.env.now(), ..pending });
+    join_all(files.into_iter().map(write)).await.into_iter().collect()
+}
+
 async fn write_times(volume: &Volume, ino: InodeNo, pending: PendingTimestamp) -> Result<(), FsError> {
     let PendingTimestamp { written, seen_ctime } = pending;
-    let times_lock = volume.glocks.lock(Name::times(ino), Mode::Exclusive).await?;
     if let Some(image) = unless_unreadable(volume.disk.read_meta(ino.addr(), BlockKind::DINODE).await)? {
         let mut dinode = Dinode::parse(ino, &image, volume.block_size())?;
         // Skip this if a peer has recorded a later write.
@@ -39,7 +58,6 @@ async fn write_times(volume: &Volume, ino: InodeNo, pending: PendingTimestamp) -
             volume.journal.write_times_in_place(&image, &dinode).await?;
         }
     }
-    times_lock.demote(Mode::Unlocked);
     Ok(())
 }
 

@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use cluster::engine::partition::Isolation;
 use fs_core::fs::Fs;
+use tokio::sync::oneshot;
 
 use super::Core;
 use super::lifecycle::{LifecycleEvent, StopCause};
@@ -94,8 +95,21 @@ impl Core {
 
         let is_committed = fs.commit().await.is_ok();
         self.frontend.on_synchronous(is_committed);
+        if is_committed && !mutant!(StepAsideWithoutTimes) {
+            self.write_times(interval).await;
+        }
         if self.phase().is_serving() {
             self.handle(member, LifecycleEvent::Failed(StopCause::CutOff));
+        }
+    }
+
+    /// Writes the timestamps that the commit has left out, and waits for that for at most `timeout`.
+    async fn write_times(&self, timeout: Duration) {
+        let (Some(fs), (done, result)) = (self.fs(), oneshot::channel()) else { return };
+        // A task of its own outlasts the timeout, and so holds its lock for as long as a write is in flight.
+        self.clock.spawn(async move { _ = done.send(fs.write_times_without_peers().await) });
+        if !matches!(self.clock.timeout(timeout, result).await, Some(Ok(Ok(())))) {
+            tracing::warn!("cannot update the mtime of files that several nodes have written with O_DIRECT");
         }
     }
 }

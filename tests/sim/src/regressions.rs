@@ -1,4 +1,4 @@
-//! Scripted failures of two machines without fencing, which random runs rarely reach. Each returns its violation, and
+//! Scripted failures of machines without fencing, which random runs rarely reach. Each returns its violation, and
 //! has a mutant that shows that it reaches its scenario.
 
 use std::pin::pin;
@@ -15,6 +15,7 @@ use tracing_subscriber::Layer;
 use tracing_subscriber::layer::{Context, SubscriberExt};
 
 use crate::cache::Cache;
+use crate::contention::{Node, require};
 use crate::daemon;
 use crate::executor::{MS, SECOND};
 use crate::faults::{Fault, inject};
@@ -124,5 +125,36 @@ pub fn write_beside_an_unfenced_reader() -> Option<String> {
             _ = select_all(writes) => Err("a file was changed while an unfenced node had it cached".to_owned()),
             () = sim.sleep(10 * SECOND) => Ok(()),
         }
+    })
+}
+
+/// Three nodes write one file in deferred mode, and one of them is cut off after the last write. When it has stepped
+/// aside, the mtime must cover that write.
+#[must_use]
+pub fn mtime_after_a_partition(machine: usize) -> Option<String> {
+    let (mut rng, scenario, fencing) = (Rng::new(1), Scenario::Mixed, Fencing::None);
+    let plan = Plan { scenario, fencing, machines: 3, has_small_blocks: false, ..Plan::new(&mut rng) };
+    let sim = Simulation::of(Plan { commit_interval: 30 * SECOND, disk_latency_max: 100, ..plan }, rng);
+    Arc::clone(&sim).play(async move {
+        let nodes = [Node::mount(&sim, 0).await, Node::mount(&sim, 1).await, Node::mount(&sim, 2).await];
+        let (writer, peer, file) = (&nodes[machine], &nodes[(machine + 1) % 3], nodes[0].file);
+        // A mounting node is given time to connect.
+        sim.sleep(10 * SECOND).await;
+        writer.write(file, Some(0), vec![0; 2 << 20]).await;
+        writer.fs.fsync(file).await.unwrap();
+        let write = async |node: &Node, offset| {
+            let how = WriteFlags { direct: true, ..WriteFlags::default() };
+            node.fs.write(file, offset, vec![1; 4096], how, Caller::default()).await.unwrap();
+        };
+        for _ in 0..3 {
+            write(peer, 1 << 20).await;
+            write(writer, 0).await;
+        }
+        sim.sleep(100 * MS).await;
+        let began = writer.process.clock.env().now();
+        write(writer, 0).await;
+        require(!writer.fs.holds_glock(file), "the write is not deferred")?;
+        inject(&sim, Fault::Isolate, machine, 100 * SECOND);
+        Ok(require(peer.fs.getattr(file).await.unwrap().mtime >= began, "the mtime precedes a completed write")?)
     })
 }

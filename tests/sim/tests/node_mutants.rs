@@ -8,7 +8,8 @@ use crate::mount_mutants;
 const SEEDS_MAX: u64 = 2000;
 const DETECTOR: Detector = Detector { candidates, run };
 /// Random runs rarely reach their scenarios.
-const SCRIPTED: [&str; 3] = ["JournalGlockNotChecked", "FencedWithoutConfirmation", "KeepOwnMark"];
+const SCRIPTED: [&str; 4] =
+    ["JournalGlockNotChecked", "FencedWithoutConfirmation", "KeepOwnMark", "StepAsideWithoutTimes"];
 const LOGGED_APPEND: &str = "append after a commit";
 const UNFENCED_READER: &str = "write beside an unfenced reader";
 
@@ -26,6 +27,7 @@ fn candidates(mutant: &str) -> Vec<String> {
     match mutant {
         "InPlaceBesideLog" => vec![LOGGED_APPEND.to_owned()],
         "FencedWithoutConfirmation" => vec![UNFENCED_READER.to_owned()],
+        "StepAsideWithoutTimes" => (0..3).map(|machine| format!("partition of machine {machine}")).collect(),
         "JournalGlockNotChecked" => (1..=200).map(|polls| format!("resume after poll {polls}")).collect(),
         _ => [mount_mutants::scripts(), seeds(mutant)].concat(),
     }
@@ -38,6 +40,8 @@ fn run(mutant: &str, candidate: &str) -> Option<String> {
         lunfs_sim::append_after_a_commit()
     } else if let Some(polls) = seed_of(candidate, "resume after poll") {
         regressions::resume_during_a_mount(polls)
+    } else if let Some(machine) = seed_of(candidate, "partition of machine") {
+        regressions::mtime_after_a_partition(usize::try_from(machine).ok()?)
     } else if let Some(seed) = seed_of(candidate, "seed") {
         lunfs_sim::run(seed).violation
     } else {

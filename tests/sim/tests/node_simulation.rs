@@ -48,6 +48,13 @@ fn machines_with_failed_nodes_do_not_refuse_each_other_in_turn() {
 }
 
 #[test]
+fn a_node_that_steps_aside_leaves_the_mtime_of_its_direct_writes() {
+    for machine in 0..3 {
+        assert_eq!(regressions::mtime_after_a_partition(machine), None, "machine {machine}");
+    }
+}
+
+#[test]
 fn a_seed_determines_the_trace() {
     let digests: Vec<u64> = (1..=setting("LUNFS_SIM_REPEATS", 2))
         .map(|seed| {
