@@ -152,7 +152,7 @@ pub(super) fn device_of(
     let Some(volume_uuid) = volume_uuid.filter(|_| !given.as_ref().is_ok_and(|device| device.is_file())) else {
         return given;
     };
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build();
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.map_err(MountError::system("starting threads"))?;
     let linked = once_with(|| spec::resolve(Path::new(&format!("UUID={}", uuid::Uuid::from_bytes(volume_uuid)))).ok());
     let others = once_with(|| copies::with_uuid(volume_uuid, spec));
@@ -160,7 +160,9 @@ pub(super) fn device_of(
     for device in given.iter().cloned().chain(linked.flatten()).chain(others.flatten()) {
         if volume_on(&device) == Some(volume_uuid) {
             if durable.is_none_or(|durable| runtime.block_on(copies::holds(&device, durable))) {
-                return Ok(runtime.block_on(copies::latest(device)));
+                // A hung device delays the search, and running peers fence a machine whose new daemon is late.
+                let is_in_use = runtime.block_on(copies::is_in_use(&device));
+                return Ok(if is_in_use { device } else { runtime.block_on(copies::latest(device)) });
             }
             outdated.get_or_insert(device);
         }

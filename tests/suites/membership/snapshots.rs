@@ -120,6 +120,23 @@ fn a_new_daemon_finds_its_disk_after_a_snapshot_has_taken_the_name() {
 }
 
 #[test]
+fn a_new_daemon_reads_no_other_device_while_a_peer_runs_on_its_disk() {
+    let array = Array::new("snapshot-unread");
+    let disk = attach(&array.volume);
+    let (mount, peer) = (array.mount(disk.path(), "node"), array.mount(disk.path(), "peer"));
+    let other = attach(&array.snapshot);
+    // Each probe of a device creates this lock file.
+    let lock = Path::new("/run/lunfs").join(other.path().file_name().unwrap()).with_extension("probe");
+    fs::remove_file(&lock).ok();
+    mount.crash();
+    assert!(!lock.exists(), "a hung device would have delayed the first heartbeat");
+    peer.umount();
+    mount.crash();
+    assert!(lock.exists(), "the only node has not looked for a later copy");
+    mount.umount();
+}
+
+#[test]
 fn running_daemons_stop_at_a_rollback_and_the_disk_mounts_again_afterwards() {
     let array = Array::new("snapshot-rollback");
     let mounts = ["one", "two"].map(|node| array.mount(array.volume.image(), node));

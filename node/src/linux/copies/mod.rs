@@ -43,6 +43,13 @@ pub async fn holds(path: &Path, durable: Durable) -> bool {
     durable.is_on(&*device, &area).await.unwrap_or(false)
 }
 
+/// Whether a running mount confirms that `path` is its disk.
+#[doc(hidden)]
+pub async fn is_in_use(path: &Path) -> bool {
+    let Some((_, area)) = open(path).await else { return false };
+    matches!(members::find_running_mounts(&area).await, Ok(members::RunningMounts::OnThisDisk))
+}
+
 /// The device of this host with the latest state of the volume on `path`. A snapshot can be newer than a node's last
 /// write.
 pub async fn latest(path: PathBuf) -> PathBuf {
