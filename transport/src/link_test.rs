@@ -405,6 +405,27 @@ fn peer_that_lost_state_but_kept_its_session_is_refused_and_the_next_stream_work
 }
 
 #[test]
+fn a_peer_that_has_gone_back_in_time_is_refused_and_the_stream_stays() {
+    for is_sender in [false, true] {
+        let ((mut a, mut b), (_, mut snapshot)) = (pair(), pair());
+        let (sender, receiver, to) = if is_sender { (&mut b, &mut a, A) } else { (&mut a, &mut b, B) };
+        sender.send(to, Bytes::from("since the snapshot")).unwrap();
+        deliver(receiver, frames(sender, START), START);
+        // The hellos acknowledge the message. The snapshot's next hello must not look like a delayed one.
+        connect(&mut a, &mut b, START);
+        snapshot.hello_count = b.hello_count;
+        for _ in 0..2 {
+            let (outputs_a, outputs_b) = connect(&mut a, &mut snapshot, START);
+            assert!(refusal(if is_sender { &outputs_b } else { &outputs_a }).contains("has gone back in time"));
+            assert!(!outputs_a.iter().any(|output| matches!(output, Output::Ended { .. })), "{outputs_a:?}");
+        }
+        // The original of a clone continues.
+        b.hello_count = snapshot.hello_count;
+        assert!(connect(&mut a, &mut b, START).0.contains(&Output::Up { peer: B, version: 1, resumed: true }));
+    }
+}
+
+#[test]
 fn refusal_text_is_truncated_and_free_of_control_characters() {
     let (mut a, _) = pair();
     let mut frame = vec![4];

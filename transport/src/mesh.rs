@@ -145,6 +145,12 @@ pub trait Handler: Send + Sync + 'static {
 
     /// Handles an event. Events are delivered in order with the messages of their peer.
     fn event(&self, mesh: &Mesh, event: PeerEvent);
+
+    /// Whether a new connection may carry its stream now. Otherwise it is closed, and both sides dial again.
+    #[doc(hidden)]
+    fn admits_connections(&self) -> bool {
+        true
+    }
 }
 
 /// Why a peer cannot be added.

@@ -26,6 +26,16 @@ async fn only_one_side_needs_an_address() {
 }
 
 #[tokio::test]
+async fn messages_wait_until_the_handler_admits_a_connection() {
+    let ((a, seen_a), (b, seen_b)) = (start(config(1, 1)).await, start(config(2, 1)).await);
+    *seen_a.refusals.lock() = 3;
+    a.set_peer(b.node(), vec![b.local_address()]).unwrap();
+    a.send(b.node(), Bytes::from("held")).unwrap();
+    seen_b.wait(|seen| seen.texts() == ["held"]).await;
+    assert_eq!(*seen_a.refusals.lock(), 0);
+}
+
+#[tokio::test]
 async fn unreachable_address_falls_back_to_the_next() {
     let unused_address = {
         let listener = TcpListener::bind(nodes::any_port()).await.unwrap();

@@ -107,6 +107,10 @@ impl mesh::Handler for HandlerAdapter {
     fn event(&self, _: &mesh::Mesh, event: mesh::PeerEvent) {
         self.0.event(event);
     }
+
+    fn admits_connections(&self) -> bool {
+        self.0.admits_connections()
+    }
 }
 
 struct TcpMesh {

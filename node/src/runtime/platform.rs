@@ -125,6 +125,11 @@ pub trait StreamHandler: Send + Sync + 'static {
     fn message(&self, from: NodeId, message: &Bytes) -> Result<(), ProtocolViolation>;
     /// Handles a change of a connection.
     fn event(&self, event: PeerEvent);
+    /// Whether a new connection may carry its stream now.
+    #[doc(hidden)]
+    fn admits_connections(&self) -> bool {
+        true
+    }
 }
 
 /// A step that the fencer must complete before the member's client handles the next event.

@@ -52,11 +52,16 @@ impl Link {
         if self.begun && !resumed || peer.generation > self.peer.generation {
             self.end_stream(peer);
         }
+        let knows_own_session = hello.session_known == self.session;
+        if resumed && knows_own_session && !self.queue.resume(hello.received) {
+            // The memory of one side was reverted to a snapshot, or cloned. That node is about to notice and stop. The
+            // end of the stream would stop the other one too.
+            return self.refuse(format!("either this node or {peer} has gone back in time"));
+        }
         self.session_peer = hello.session;
         self.hello_count_peer = hello.count;
         // A peer that has not yet seen this node's session has received no message of this stream, and cannot have sent
         // one either.
-        let knows_own_session = hello.session_known == self.session;
         let received = if knows_own_session { hello.received } else { 0 };
         if !(knows_own_session || self.received == 0) || !self.queue.resume(received) {
             self.lose_stream();

@@ -273,7 +273,7 @@ impl PeerTask {
     async fn carry(&mut self, connection: SecureConnection) -> ConnectionEnd {
         let SecureConnection { mut stream, mut channel, peer, key, outgoing, hello } = connection;
         let mut keys = self.mesh.0.keys.subscribe();
-        if !keys.borrow_and_update().accepts(&key) {
+        if !keys.borrow_and_update().accepts(&key) || !self.mesh.0.handler.admits_connections() {
             return ConnectionEnd::Broken;
         }
         self.close = None;

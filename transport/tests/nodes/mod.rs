@@ -33,6 +33,8 @@ pub(crate) fn any_port() -> SocketAddr {
 pub(crate) struct Recorder {
     pub(crate) messages: Mutex<Vec<(NodeId, Bytes)>>,
     pub(crate) events: Mutex<Vec<PeerEvent>>,
+    /// How many connections it has yet to refuse.
+    pub(crate) refusals: Mutex<u32>,
     changed: Notify,
 }
 
@@ -49,6 +51,13 @@ impl Handler for Recorder {
     fn event(&self, _: &Mesh, event: PeerEvent) {
         self.events.lock().push(event);
         self.changed.notify_waiters();
+    }
+
+    fn admits_connections(&self) -> bool {
+        let mut refusals = self.refusals.lock();
+        let is_admitted = *refusals == 0;
+        *refusals = refusals.saturating_sub(1);
+        is_admitted
     }
 }
 

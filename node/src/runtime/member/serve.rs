@@ -133,19 +133,30 @@ impl Member {
         }
     }
 
+    /// Whether the machine was paused after the node has last checked its slot for a revert.
+    pub(super) fn has_unchecked_pause(&self) -> bool {
+        let pauses = self.0.clock.pauses();
+        self.0.state.lock().checked_pauses < pauses
+    }
+
+    pub(super) fn is_reverted(&self) -> bool {
+        self.inspect(|node| node.membership().is_reverted())
+    }
+
     /// Writes to the cluster area, unless a pause has turned out to be a revert. A heartbeat would hide the revert, and
     /// make the peers conclude that the disk was rolled back.
     async fn write_area(&self, offset: u64, bytes: &[u8]) -> Result<(), DeviceError> {
         let pauses = self.0.clock.pauses();
-        let is_unchecked = self.0.state.lock().checked_pauses < pauses;
-        if is_unchecked && let Some(node) = self.inspect(|node| node.membership().member()) {
+        if self.has_unchecked_pause()
+            && let Some(node) = self.inspect(|node| node.membership().member())
+        {
             let slot = self.0.area.read(&[membership::Piece::Slot(node.slot)]).await?.concat();
             self.update(|state| {
                 state.node.check_for_revert(node, &slot, self.now());
                 state.checked_pauses = state.checked_pauses.max(pauses);
             });
         }
-        if self.inspect(|node| node.membership().is_reverted()) {
+        if self.is_reverted() {
             return Err(DeviceError::Closed { operation: Operation::Write });
         }
         self.0.area.write(offset, bytes).await

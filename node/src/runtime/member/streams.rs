@@ -249,6 +249,12 @@ impl StreamHandler for StreamReceiver {
         why.map_or(Ok(()), |why| Err(mesh::ProtocolViolation { why }))
     }
 
+    /// A machine that was reverted has outdated lock tables, from which it must grant nothing. Its connections are
+    /// broken, and it makes no new ones until it has checked its slot.
+    fn admits_connections(&self) -> bool {
+        self.member.upgrade().is_some_and(|member| !member.has_unchecked_pause() && !member.is_reverted())
+    }
+
     fn event(&self, event: mesh::PeerEvent) {
         match event {
             mesh::PeerEvent::Up { peer, .. } => {
