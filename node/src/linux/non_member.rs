@@ -104,7 +104,7 @@ async fn until_changed(area: &Area, before: &[Heartbeat], gate: &Gate) -> Result
 }
 
 /// The heartbeats in `now` that are not in `before`: those of live nodes.
-fn advanced<'a>(before: &'a [Heartbeat], now: &'a [Heartbeat]) -> impl Iterator<Item = &'a Heartbeat> {
+pub(super) fn advanced<'a>(before: &'a [Heartbeat], now: &'a [Heartbeat]) -> impl Iterator<Item = &'a Heartbeat> {
     now.iter()
         .filter(|heartbeat| before.iter().all(|old| (old.nonce, old.sequence) != (heartbeat.nonce, heartbeat.sequence)))
 }

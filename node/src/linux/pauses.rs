@@ -13,7 +13,8 @@ use super::clock::now;
 
 /// Unlike `/dev/rtc0`, this file does not keep other programs from the RTC.
 const RTC: &str = "/sys/class/rtc/rtc0/since_epoch";
-/// Each read traps to the hypervisor about twenty times. A guest needs longer than this to get going after a pause.
+/// Each read traps to the hypervisor about twenty times, which would limit the rate of writes. A reverted guest can
+/// therefore write for this long.
 const READ_INTERVAL: Span = Span::ms(1);
 /// The RTC counts whole seconds.
 const DRIFT_MAX: Span = Span::ms(2000);

@@ -8,9 +8,11 @@ use std::time::Duration;
 
 use cluster::area::Area;
 use cluster::area::descriptor::HostProcess;
+use cluster::fence::FenceError;
 use cluster::fence::same_host::SameHostFence;
 use cluster::times::Lease;
 
+use super::non_member::advanced;
 use super::progress;
 use crate::error::MountError;
 
@@ -40,10 +42,11 @@ pub(super) async fn refuse_beside_original(area: &Area, own: HostProcess) -> Res
     let before = heartbeats().await?;
     let lease = before.iter().map(|heartbeat| heartbeat.lease).fold(area.header().lease, Lease::max);
     tokio::time::sleep(Duration::from_micros(lease.times().lease_over().0)).await;
-    let mut advanced = heartbeats().await?;
-    advanced.retain(|new| !before.iter().any(|old| (old.nonce, old.sequence) == (new.nonce, new.sequence)));
+    let after = heartbeats().await?;
     let processes = SameHostFence { own, executable: PathBuf::new(), timeout: Duration::ZERO };
-    if let Some(original) = advanced.iter().find(|it| processes.has_exited(&it.person.host).unwrap_or(false)) {
+    // `Unusable` means that the process belongs to another machine. After any other error, it may be the original.
+    let may_have_exited = |host| !matches!(processes.has_exited(host), Ok(false) | Err(FenceError::Unusable { .. }));
+    if let Some(original) = advanced(&before, &after).find(|it| may_have_exited(&it.person.host)) {
         return Err(MountError::failed(format!(
             "cannot join the cluster: this machine is a clone of the running node {}, including its memory. Give it \
              its own machine ID and host name, and reboot it",
