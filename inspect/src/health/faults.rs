@@ -68,11 +68,16 @@ fn corruption(faults: &Faults, device: &str) -> Description {
 
 fn lost(report: &Report, loss: &Loss, place: &str) -> Description {
     let node = subject(&report.node);
-    let files = counted(loss.file_count, "file", "files");
-    let detail = format!(
-        "{node} lost changes or locks of {files} in a daemon failure or an eviction, at {}.",
-        time(loss.time_s)
-    );
+    let time = time(loss.time_s);
+    let detail = if loss.file_count == 0 {
+        format!(
+            "{node} may have lost changes or locks of any file that it had open at {time}, in a daemon failure or a \
+             revert of its machine to a snapshot. Its log has the cause."
+        )
+    } else {
+        let files = counted(loss.file_count, "file", "files");
+        format!("{node} lost changes or locks of {files} in a daemon failure or an eviction, at {time}.")
+    };
     if !loss.is_refusing {
         return Description {
             health: Health::Degraded,
