@@ -102,7 +102,7 @@ fn the_barrier_follows_a_local_rename() {
 #[test]
 fn concurrent_renames_to_one_name_have_one_winner() {
     assert_needed("rename_race", "", &[]);
-    assert_needed("directory_token", "", &[]);
+    assert_needed("directory_race", "", &[]);
 }
 
 #[test]

@@ -437,30 +437,29 @@ def rename_race(local, peer):
     return all(found == [FileNotFoundError] for found in errors)
 
 
-def directory_token(local, peer):
-    """Two threads on each node take a directory by renaming it, and then return it."""
-    os.mkdir(f"{local}/free")
-    wins, errors = [], []
+def directory_race(local, peer):
+    """Both nodes rename a directory to one name. The kernel has cached the old name in every second round."""
+    start, errors = threading.Barrier(2, timeout=120), [[] for _ in range(90)]
 
-    def compete(root):
-        while len(wins) < 300 and not errors:
+    def race(root):
+        directory = os.open(root, os.O_PATH)
+        for number, found in enumerate(errors):
+            if root == local:
+                os.mkdir(f"{root}/{number}")
+            start.wait()
+            if number % 2:
+                os.stat(f"{root}/{number}")
+            start.wait()
             try:
-                os.rename(f"{root}/free", f"{root}/held")
-            except FileNotFoundError:
-                continue
-            wins.append(root)
-            try:
-                os.rename(f"{root}/held", f"{root}/free")
+                os.rename(str(number), f"{number}.new", src_dir_fd=directory, dst_dir_fd=directory)
             except OSError as error:
-                errors.append(error)
-            time.sleep(len(wins) % 5 / 1000)
+                found.append(type(error))
 
-    threads = [threading.Thread(target=compete, args=(root,)) for root in (local, peer) * 2]
-    for thread in threads:
-        thread.start()
-    for thread in threads:
-        thread.join()
-    return not errors and set(wins) == {local, peer}
+    thread = threading.Thread(target=race, args=(peer,))
+    thread.start()
+    race(local)
+    thread.join()
+    return all(found == [FileNotFoundError] for found in errors)
 
 
 def locked_root(local, peer):
