@@ -184,6 +184,28 @@ pub fn crash_after_a_change_was_seen(is_name: bool) -> Option<String> {
     })
 }
 
+/// The requester renames a directory over an empty one, and a program on the server creates a file in that one after
+/// `delay` microseconds. If the create fails, both nodes fail too, and the rename must have survived.
+#[must_use]
+pub fn crash_after_a_replacement_was_seen(delay: Micros) -> Option<String> {
+    play(Fencing::Reservation, async move |pair| {
+        let witness = Node::mount(&pair.sim, 2).await;
+        let (server, fs, dir) = (&pair.server.fs, Arc::clone(&pair.requester.fs), pair.dir());
+        server.mkdir(dir, b"new", 0o755, ROOT).await.unwrap();
+        let empty = server.mkdir(dir, b"empty", 0o755, ROOT).await.unwrap().ino;
+        pair.take_turns().await;
+        let rename = async move { _ = fs.rename(dir, b"new", dir, b"empty", RenameMode::Replace, ROOT).await };
+        pair.requester.process.clock.spawn(rename);
+        pair.sim.sleep(delay).await;
+        if server.mknod(empty, b"file", 0o100_644, (0, 0), ROOT).await.is_ok() {
+            return Ok(());
+        }
+        inject(&pair.sim, Fault::Kill, 0, 0);
+        inject(&pair.sim, Fault::Kill, 1, 0);
+        require(witness.fs.lookup(dir, b"new").await.is_err(), "a program has seen a change that is undone")
+    })
+}
+
 /// The two changes of [`crash_after_two_changes`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]

@@ -44,6 +44,14 @@ fn a_change_takes_effect_once_whenever_a_node_fails() {
 }
 
 #[test]
+fn the_replacement_of_a_directory_is_seen_only_after_its_commit() {
+    let violation = || delays().take(8).find_map(shipping::crash_after_a_replacement_was_seen);
+    assert_eq!(violation(), None);
+    mutant::enable("ServedChangeSeenEarly");
+    assert_eq!(violation().unwrap(), "a program has seen a change that is undone");
+}
+
+#[test]
 fn every_mutant_is_detected() {
     let detector = Detector {
         candidates: |_| {
