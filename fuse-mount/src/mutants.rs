@@ -103,6 +103,10 @@ mutant::declare! {
         FailReadBesideResize,
         /// Such a read(2) gets zeroes instead of EOF.
         ReadZeroesBesideResize,
+        /// A reply raises `i_size` while a probe is applying an earlier size.
+        GrowDuringRefresh,
+        /// The thread of a lookup applies the new size of an open file.
+        ResizeInLookup,
         /// A write-through fails while its pages may be dirty.
         RereadFailedWrite,
         /// msync(2) does not make the new mtime durable.

@@ -167,7 +167,9 @@ impl Coherence {
             };
         }
         cache.await_barriers(&self.fs, &attr, ticket, true).await.inspect_err(|_| self.fs.forget(attr.ino, 1))?;
+        cache.yield_to_barrier(self.node_of(attr.ino)).await;
         let mut entry = self.entry(attr, ticket, FOREVER);
+        self.withhold_size(entry.node);
         cache.update_location(name, &entry).await;
         self.set_dentry_timeout(name, &mut entry, ticket, false);
         if entry.valid.is_zero() {
@@ -215,6 +217,7 @@ impl Coherence {
             return add(&Entry::omitted(attr));
         }
         let mut entry = self.entry(attr, ticket, FOREVER);
+        self.withhold_size(node);
         self.set_dentry_timeout((parent, &name.name), &mut entry, ticket, true);
         if let Some(cache) = directory {
             cache.table.lock().note_readdirplus(node, parent, &name.name);

@@ -104,6 +104,7 @@ impl KernelCache {
         let mut failures = 0;
         let mut warn_at = self.now() + WARN_AFTER;
         loop {
+            self.await_refreshes(node).await;
             let versions = self.with_attributes(node, |cached| (cached.size.version(), cached.access_changes));
             let Some((version, access)) = versions.filter(|_| self.may_be_stale(node)) else { return Ok(()) };
             let is_open = self.is_open(node);

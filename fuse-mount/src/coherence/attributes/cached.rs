@@ -71,7 +71,7 @@ impl CachedAttributes {
         }
     }
 
-    pub(super) fn count_reply(&mut self) {
+    pub(crate) fn count_reply(&mut self) {
         self.replies += 1;
         self.latest = None;
     }

@@ -6,11 +6,12 @@
 //! | How long the kernel may use attributes | `timeouts`, `invalidation` |
 //! | Replies that the kernel may discard, and those that it always applies | `reports`, `updates` |
 //! | The wait until the kernel has the current size, mode and owner | `barrier` |
-//! | Calls in which the kernel acts on outdated values | `reads`, `failed_writes`, `owners` |
+//! | Calls in which the kernel acts on outdated values | `reads`, `growth`, `failed_writes`, `owners` |
 
 mod barrier;
 mod cached;
 mod failed_writes;
+mod growth;
 mod invalidation;
 mod owners;
 mod reads;

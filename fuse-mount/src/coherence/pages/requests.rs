@@ -14,7 +14,7 @@ use fs_core::ops::data::ReadKind;
 use super::invalidation::PageInvalidation;
 use super::ranges::ALL;
 use super::zeroed_writes::InodeLockHolder;
-use crate::coherence::attributes::{SizeEffect, UpdateGuard};
+use crate::coherence::attributes::{CachedAttributes, SizeEffect, UpdateGuard};
 use crate::coherence::cache::{CacheMode, KernelCache};
 use crate::coherence::kernel::Destination;
 use crate::coherence::kernel_versions::MmapSupport;
@@ -214,8 +214,13 @@ impl Coherence {
             cache.discard_unwritten(node, &unwritten);
         }
         // An asynchronous write holds no inode lock, so a write-through may have cached the range again.
-        if let Some(invalidation) = &guard.invalidation {
+        if let Some(invalidation) = guard.invalidation.take() {
             invalidation.invalidate_after_reads().await;
+            let cache = Arc::clone(&invalidation.cache);
+            drop(invalidation);
+            // A later refresh must not repeat a size from before this write.
+            cache.with_attributes(node, CachedAttributes::count_reply);
+            cache.await_refreshes(node).await;
         }
         match (&written, &self.policy, self.kernel.get()) {
             // The kernel counts from the offset that it sent, also for an append.

@@ -75,8 +75,10 @@ impl KernelCache {
             return Ok(());
         }
         // Do not wait during the invalidation of a stale tail, which withholds the size until these pages are dropped
-        // again.
-        self.delay_read(fs, ino, end, |i_size, size| i_size < size && !self.has_stale_tail(node)).await?;
+        // again. An earlier refresh may be waiting to zero them, so `i_size` must not grow beside that either.
+        let earlier = self.refreshes(node);
+        let must_grow = |i_size, size| i_size < size && !self.has_stale_tail(node) && earlier.have_ended();
+        self.delay_read(fs, ino, end, must_grow).await?;
         let version = self.with_attributes(node, |cached| cached.size.version()).unwrap_or(0);
         let Some((found, _)) = self.probe(node, Action::Nothing).await? else { return Ok(()) };
         let passed = self.await_resize(node, may_write_through, found.size);

@@ -24,7 +24,7 @@ pub(super) const fn pages_of(bytes: &Range<u64>) -> Range<u64> {
     bytes.start / PAGE_BYTES..bytes.end.div_ceil(PAGE_BYTES)
 }
 
-pub(super) struct Page {
+pub(in super::super) struct Page {
     pub(super) index: u64,
     /// The pages of a folio share the lock, and are read, written back and removed together.
     pub(super) folio: Range<u64>,
@@ -63,6 +63,12 @@ impl Page {
 
     pub(super) fn is_locked(&self) -> bool {
         self.lock.try_lock().is_err()
+    }
+
+    /// The content at these offsets of the file.
+    pub(in super::super) fn bytes(&self, bytes: Range<u64>) -> Vec<u8> {
+        let start = self.index * PAGE_BYTES;
+        self.state.lock().data[(bytes.start - start) as usize..(bytes.end - start) as usize].to_vec()
     }
 
     fn zero(&self, bytes: &Range<u64>) {
@@ -374,7 +380,7 @@ impl Thread {
     }
 
     /// Returns a page that was up to date, and unlocked. It may have left the cache already.
-    pub(super) async fn read_page(&self, file: &Arc<File>, index: u64) -> Result<Arc<Page>, Errno> {
+    pub(in super::super) async fn read_page(&self, file: &Arc<File>, index: u64) -> Result<Arc<Page>, Errno> {
         let inode = &file.inode;
         loop {
             let Some(page) = inode.page(index) else {

@@ -124,6 +124,10 @@ pub enum Script {
     ZeroesBesideSlowProbes,
     /// A read(2) that a peer's truncation overtakes finds EOF, although a local write is extending the file.
     ReadBesideExtension,
+    /// A cached read shows no zeroes if a local append overtakes a thread that applies a peer's append.
+    AppendBesideRefresh,
+    /// The same if an fstat(2) overtakes a lookup, after the peer's next append.
+    RefreshBesideLookup,
 }
 
 impl Script {
@@ -177,6 +181,8 @@ impl Script {
         Self::LinkedToken,
         Self::ZeroesBesideSlowProbes,
         Self::ReadBesideExtension,
+        Self::AppendBesideRefresh,
+        Self::RefreshBesideLookup,
     ];
 }
 
@@ -255,6 +261,7 @@ async fn play(script: Script, sim: &Arc<Simulation>, setup: &Setup) -> Result<bo
         Script::RepeatedSplice => sizes::repeated_splice(scene).await,
         Script::SpliceBesideWriteback => sizes::splice_beside_writeback(scene).await,
         Script::ReadBesideExtension => sizes::read_beside_extension(scene).await,
+        Script::AppendBesideRefresh | Script::RefreshBesideLookup => sizes::growth_beside_refresh(scene).await,
         Script::FaultBesideResize => sizes::fault_beside_resize(scene).await,
         Script::ZeroesBesideSlowProbes => sizes::zeroes_beside_slow_probes(scene).await,
         Script::Fsync => failures::fsync(scene).await,

@@ -4,7 +4,7 @@ use std::sync::atomic::Ordering;
 
 use fs_core::attr::SetAttr;
 use fuse_mount::kernel::Errno;
-use libc::{O_DIRECT, O_RDONLY, O_RDWR, O_WRONLY};
+use libc::{O_APPEND, O_DIRECT, O_RDONLY, O_RDWR, O_WRONLY};
 
 use super::{Scene, Script, after};
 use crate::executor::{MS, SECOND};
@@ -130,9 +130,8 @@ pub(super) async fn splice_beside_truncation(Scene { sim, local, peer, file, .. 
     Ok(written == Err(Errno::INTR) || peer.read(&remote, 0..PAGE_BYTES).await? == data)
 }
 
-pub(super) async fn repeated_splice(Scene { sim, local, peer, .. }: Scene) -> Result<bool, Errno> {
+pub(super) async fn repeated_splice(Scene { sim, local, peer, file, .. }: Scene) -> Result<bool, Errno> {
     let (open, remote) = (local.open(&[b"f0"], O_RDWR).await?, peer.open(&[b"f0"], O_RDONLY).await?);
-    peer.link(&[b"f0"], &[b"d0", b"a"]).await?;
     peer.change(&remote.inode, SetAttr { size_bytes: Some(100), ..UNCHANGED }).await?;
     // The stall outlasts the first refusal, and ends between the copy and the request of the second write.
     local.kernel.truncation_stall.store(SECOND, Ordering::Relaxed);
@@ -149,7 +148,7 @@ pub(super) async fn repeated_splice(Scene { sim, local, peer, .. }: Scene) -> Re
         }
         Ok(false)
     };
-    let (is_written, _) = tokio::join!(write, local.walk(&[b"d0", b"a"]));
+    let (is_written, _) = tokio::join!(write, local.stat(&file));
     Ok(is_written? && peer.read(&remote, 0..PAGE_BYTES).await? == data)
 }
 
@@ -211,4 +210,29 @@ pub(super) async fn read_beside_extension(Scene { sim, local, peer, file, .. }: 
         }
     }
     Ok(true)
+}
+
+pub(super) async fn growth_beside_refresh(Scene { script, sim, local, peer, file, .. }: Scene) -> Result<bool, Errno> {
+    let (reader, remote) = (local.open(&[b"f0"], O_RDONLY).await?, peer.open(&[b"f0"], O_WRONLY | O_APPEND).await?);
+    let is_lookup = script == Script::RefreshBesideLookup;
+    let appender = if is_lookup { None } else { Some(local.open(&[b"f0"], O_WRONLY | O_APPEND).await?) };
+    peer.link(&[b"f0"], &[b"d0", b"a"]).await?;
+    peer.write(&remote, 0, b"peer").await?;
+    local.kernel.truncation_stall.store(300 * MS, Ordering::Relaxed);
+    let slow = local.delayed(0, 0);
+    let learn =
+        async { if is_lookup { slow.walk(&[b"d0", b"a"]).await.map(drop) } else { slow.stat(&file).await.map(drop) } };
+    let follow = async {
+        if let Some(appender) = &appender {
+            local.write(appender, 0, b"more").await?;
+        } else {
+            peer.write(&remote, 0, b"more").await?;
+            local.stat(&file).await?;
+        }
+        // A reader holds its page while it copies, which an invalidation does not wait for.
+        let page = local.read_page(&reader, SIZE_MIN / PAGE_BYTES).await?;
+        sim.sleep(SECOND).await;
+        Ok(page.bytes(SIZE_MIN..SIZE_MIN + 8) == b"peermore")
+    };
+    Ok(tokio::try_join!(learn, after(&sim, 100, follow))?.1)
 }
