@@ -82,7 +82,11 @@ pub(crate) async fn ask_peers(volume: &Volume) -> Result<Vec<(u32, FreeStatus)>,
 pub(super) struct FreeWatch {
     /// By journal.
     nodes: BTreeMap<u32, NodeProgress>,
+    /// The time since the first poll, including the attempts in between. On a full volume each of those takes all
+    /// resource groups from the peers, which lasts much longer than a poll.
     pub(super) waited: Duration,
+    /// When the last poll has ended.
+    polled_at: Option<Duration>,
     /// The blocks that the peers have freed, but that the statfs file lacked at the last poll.
     pub(super) unpublished_blocks: u64,
 }
@@ -98,7 +102,7 @@ struct NodeProgress {
 impl FreeWatch {
     /// Whether space is still to be expected. The caller pauses for [`POLL_INTERVAL`] between two calls.
     pub(super) async fn poll(&mut self, volume: &Volume) -> Result<bool, FsError> {
-        let began = volume.env.monotonic();
+        let began = self.polled_at.unwrap_or_else(|| volume.env.monotonic());
         let peers = ask_peers(volume).await?;
         self.unpublished_blocks = peers.iter().map(|(_, it)| it.unpublished_blocks.get()).fold(0, u64::saturating_add);
         volume.refs.freeing.retry_requested.notify_one();
@@ -106,12 +110,14 @@ impl FreeWatch {
         for (jid, status) in peers {
             is_expected |= self.expects_space(jid, status);
         }
-        self.waited += POLL_INTERVAL + volume.env.monotonic().saturating_sub(began);
+        let now = *self.polled_at.insert(volume.env.monotonic());
+        self.waited += now.saturating_sub(began).max(POLL_INTERVAL);
         Ok(is_expected)
     }
 
     fn expects_space(&mut self, jid: u32, status: FreeStatus) -> bool {
         let waited = self.waited;
+        tracing::debug!(journal = jid, ?status, ?waited, "operation lacks space");
         if status.awaits_eviction != 0 && waited < EVICTION_MAX {
             self.nodes.remove(&jid);
             return true;

@@ -107,6 +107,10 @@ impl<'v> SpaceRetry<'v> {
     /// Pauses if a node may be freeing space. Otherwise one attempt remains, for the space freed since the last one.
     async fn wait_for_space(&mut self) -> Result<(), FsError> {
         let volume = self.volume;
+        // The background task may be waiting for an inode that this operation holds.
+        if volume.refs.orphans() > 0 && volume.deleting.try_lock().is_ok() {
+            self.with_lock_timeout(volume.delete_orphans()).await?;
+        }
         if self.watch.poll(volume).await? {
             unless_interrupted(volume.env.sleep(POLL_INTERVAL)).await?;
         } else if self.should_wait_for_peers() {

@@ -10,7 +10,7 @@ use fs_core::fs::{MountOptions, Synchronous};
 use fs_core::types::{Allocation, Caller, InodeNo, OpenFlags, RenameMode, WriteFlags};
 use fuse_mount::handlers::Handlers;
 use fuse_mount::kernel::FuseNodeId;
-use futures_util::future::{Either, select};
+use futures_util::future::{Either, join, select};
 use parking_lot::Mutex;
 
 use super::contention::Node;
@@ -44,6 +44,8 @@ pub enum Call {
     WriteAfterRemoval,
     /// The same with fallocate(2), which first consults the statfs counters.
     AllocateAfterRemoval,
+    /// Writes that fail on a full volume, while the peer has a removed file open and the node removes another.
+    FailOnFullVolume,
 }
 
 struct Pair {
@@ -194,26 +196,55 @@ impl Pair {
         self.time(freed).await
     }
 
+    /// Gives nearly all free space to the peer's new file `large`.
+    async fn fill(&self) -> InodeNo {
+        let (large, how) = (self.peer.create(b"large").await, Allocation::Allocate { keep_size: false });
+        let mut size = 0;
+        for piece in [4 << 20, 64 << 10] {
+            while self.peer.fs.fallocate(large, size, piece, how, CALLER, &|| true).await.is_ok() {
+                size += piece;
+            }
+        }
+        large
+    }
+
+    /// The write holds its file while it waits for space. The periodic work waits for that file, to restore its checksum,
+    /// and so cannot free the file that is removed meanwhile.
+    async fn fail_on_full_volume(&self) -> Option<Duration> {
+        let (Node { fs, file, .. }, dir) = (&self.own, self.own.directories[0]);
+        let (open, closed) = (self.own.create(b"open").await, self.own.create(b"closed").await);
+        self.peer.fs.lookup(dir, b"open").await.unwrap();
+        self.own.write(*file, Some(0), vec![1; 8192]).await;
+        self.fill().await;
+        for node in [&self.own, &self.peer].repeat(4) {
+            node.write(*file, Some(0), vec![2; 4096]).await;
+        }
+        let remove = async |name: &[u8], ino| {
+            fs.unlink(dir, name).await.unwrap();
+            fs.forget(ino, 1);
+        };
+        remove(b"open", open).await;
+        let append = WriteFlags { append: true, ..WriteFlags::default() };
+        let write = async { while fs.write(*file, 0, vec![1; 1 << 20], append, CALLER).await.is_ok() {} };
+        let remove_later = async {
+            self.sim.sleep(1500 * MS).await;
+            remove(b"closed", closed).await;
+        };
+        self.time(async { _ = join(write, remove_later).await }).await
+    }
+
     /// Fills the volume with files of the peer, and has the peer remove them.
     async fn fill_and_remove(&self) {
         let fs = &self.peer.fs;
         let dir = self.peer.directories[0];
         let mut files = Vec::new();
-        let how = Allocation::Allocate { keep_size: false };
         // The first files take time to free, and yield little space.
         for number in 0..SLOW_FILES {
             let name = format!("small{number}").into_bytes();
             let file = self.peer.create(&name).await;
             files.push((name, file));
         }
-        let large = self.peer.create(b"large").await;
-        files.push((b"large".to_vec(), large));
-        let mut size = 0;
-        for piece in [4 << 20, 64 << 10] {
-            while fs.fallocate(large, size, piece, how, CALLER, &|| true).await.is_ok() {
-                size += piece;
-            }
-        }
+        files.push((b"large".to_vec(), self.fill().await));
         for (name, _) in &files {
             fs.unlink(dir, name).await.unwrap();
         }
@@ -254,8 +285,12 @@ pub fn time(call: Call) -> Option<Duration> {
         Call::WriteAfterRemoval | Call::AllocateAfterRemoval => 20 * MS,
         _ => MS,
     };
-    // The timer retries whatever an event has missed. Only one scenario lets it expire.
-    let commit_interval = Duration::from_secs(if call == Call::FreeBehindOpenFile { 5 } else { 3600 });
+    // The timer retries whatever an event has missed. Only two scenarios let it expire.
+    let commit_interval = Duration::from_secs(match call {
+        Call::FreeBehindOpenFile => 5,
+        Call::FailOnFullVolume => 1,
+        _ => 3600,
+    });
     let synchronous =
         if call == Call::CreateOfFlickeringName { Synchronous::Names } else { MountOptions::default().synchronous };
     let options = MountOptions { commit_interval, synchronous, ..MountOptions::default() };
@@ -276,6 +311,7 @@ pub fn time(call: Call) -> Option<Duration> {
             Call::FreeAfterClose => pair.free(1, 0).await,
             Call::WriteAfterRemoval => pair.use_freed_space(true).await,
             Call::AllocateAfterRemoval => pair.use_freed_space(false).await,
+            Call::FailOnFullVolume => pair.fail_on_full_volume().await,
         };
         pair.sim.finish();
     });

@@ -49,3 +49,8 @@ fn a_write_waits_for_the_space_that_a_peer_is_freeing() {
 fn fallocate_waits_for_the_space_that_a_peer_is_freeing() {
     assert_ends_within(Call::AllocateAfterRemoval, 30_000);
 }
+
+#[test]
+fn a_write_that_lacks_space_does_not_wait_for_the_periodic_work_that_it_blocks() {
+    assert_ends_within(Call::FailOnFullVolume, 8000);
+}
