@@ -303,7 +303,9 @@ impl Tracker {
     /// Frees the slot of a request that is complete.
     fn finish(&self, slot: RequestSlot) {
         let (is_awaited, call) = (Self::is_awaited(slot), slot.has(state::SHIPPED).then(|| slot.unique()));
-        self.ledger.finish(slot);
+        if !slot.has(state::FAILED) {
+            self.ledger.finish(slot);
+        }
         if let Some(unique) = call {
             self.calls.lock().remove(&self.ledger, unique);
         }

@@ -469,6 +469,10 @@ impl InterceptedRequest for TrackedRequest {
                 inodes.end_change(id);
             }
         }
+        // The kernel drops the stores of a failed writeback. The slot stays, so that the next daemon reports that loss.
+        if errno == Errno::IO.0 && self.slot.is_writeback() && tracker.service.is_superseded() {
+            self.slot.mark(state::FAILED, true);
+        }
         send(errno);
         if let Some(opening) = self.opening.get() {
             opening.confirm();

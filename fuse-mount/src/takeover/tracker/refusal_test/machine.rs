@@ -55,6 +55,8 @@ pub(super) struct State {
     pub(super) dirty: BTreeSet<FuseNodeId>,
     pub(super) syncs_begun: u64,
     pub(super) syncs_done: u64,
+    /// The daemon has stopped, and another one is to replace it.
+    pub(super) is_superseded: bool,
 }
 
 impl State {
@@ -135,6 +137,7 @@ impl Machine {
             dirty: BTreeSet::new(),
             syncs_begun: 0,
             syncs_done: 0,
+            is_superseded: false,
         })))
     }
 
@@ -254,6 +257,6 @@ impl TrackedService for Machine {
     fn on_connection_left(&self) {}
 
     fn is_superseded(&self) -> bool {
-        false
+        self.lock().is_superseded
     }
 }

@@ -9,6 +9,7 @@
 mod machine;
 mod mount;
 mod slow_search;
+mod stopping;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

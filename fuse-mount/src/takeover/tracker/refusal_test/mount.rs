@@ -69,7 +69,8 @@ impl Mount {
         if admitted.is_ok() {
             execute(&*pending);
         }
-        pending.reply(admitted.err().map_or(0, |errno| errno.0), &|_| {});
+        let has_stopped = self.machine.lock().is_superseded;
+        pending.reply(admitted.err().map_or(if has_stopped { libc::EIO } else { 0 }, |errno| errno.0), &|_| {});
         admitted.is_ok()
     }
 
