@@ -81,6 +81,18 @@ impl Coherence {
     /// Builds a reply that passes one of the filesystem's inode references to the kernel. `limit` bounds the
     /// attributes' timeout.
     pub(super) fn entry(&self, attr: Attr, ticket: Ticket, limit: Duration) -> Entry {
+        self.build_entry(attr, ticket, limit, true)
+    }
+
+    /// As [`Coherence::entry`], for LOOKUP and READDIRPLUS. They have no attribute barrier, so their thread must not
+    /// resize an open file.
+    fn found_entry(&self, attr: Attr, ticket: Ticket) -> Entry {
+        let entry = self.build_entry(attr, ticket, FOREVER, false);
+        self.withhold_size(entry.node);
+        entry
+    }
+
+    fn build_entry(&self, attr: Attr, ticket: Ticket, limit: Duration, may_resize: bool) -> Entry {
         let node = self.node_of(attr.ino);
         let attr_valid = match &self.policy {
             CachePolicy::Unshared(unshared) => {
@@ -88,7 +100,7 @@ impl Coherence {
                 unshared.timeout
             }
             CachePolicy::Shared(cache) => {
-                cache.report(node, &attr, 1);
+                cache.record_report(node, &attr, 1, may_resize);
                 cache.attribute_timeout(node, &attr, ticket, limit)
             }
         };
@@ -168,8 +180,7 @@ impl Coherence {
         }
         cache.await_barriers(&self.fs, &attr, ticket, true).await.inspect_err(|_| self.fs.forget(attr.ino, 1))?;
         cache.yield_to_barrier(self.node_of(attr.ino)).await;
-        let mut entry = self.entry(attr, ticket, FOREVER);
-        self.withhold_size(entry.node);
+        let mut entry = self.found_entry(attr, ticket);
         cache.update_location(name, &entry).await;
         self.set_dentry_timeout(name, &mut entry, ticket, false);
         if entry.valid.is_zero() {
@@ -216,8 +227,7 @@ impl Coherence {
             }
             return add(&Entry::omitted(attr));
         }
-        let mut entry = self.entry(attr, ticket, FOREVER);
-        self.withhold_size(node);
+        let mut entry = self.found_entry(attr, ticket);
         self.set_dentry_timeout((parent, &name.name), &mut entry, ticket, true);
         if let Some(cache) = directory {
             cache.table.lock().note_readdirplus(node, parent, &name.name);

@@ -43,6 +43,11 @@ impl KernelCache {
     /// Records a report. Call this before each reply that carries attributes which the kernel may discard. The reply
     /// gives the kernel `lookups` references.
     pub(in super::super) fn report(&self, node: FuseNodeId, attr: &Attr, lookups: u64) {
+        self.record_report(node, attr, lookups, true);
+    }
+
+    /// As [`KernelCache::report`]. Unless `may_resize`, the kernel is made to discard a new size of an open file.
+    pub(in super::super) fn record_report(&self, node: FuseNodeId, attr: &Attr, lookups: u64, may_resize: bool) {
         let owner = owner_of(attr);
         let probe = self.running_probe();
         let mut table = self.table.lock();
@@ -63,6 +68,7 @@ impl KernelCache {
             access_replied: 0,
             is_truncating: false,
             read_end: 0,
+            read_refused_at: None,
             mtime: attr.mtime,
             mtime_repeats: 0,
             barrier: Weak::new(),
@@ -77,7 +83,7 @@ impl KernelCache {
         cached.size.note_new_call(requester::thread());
         if attr.kind == FileKind::Regular {
             cached.size.report(attr.size_bytes);
-            if let Some(file) = inode.file.as_mut().filter(|_| cached.size.may_be_larger()) {
+            if let Some(file) = inode.file.as_mut().filter(|_| may_resize && cached.size.may_be_larger()) {
                 let shrinker = probe.as_deref().map_or(Shrinker::Thread(requester::thread()), Shrinker::of_probe);
                 file.note_shrinking(attr.size_bytes, shrinker);
             }
