@@ -58,12 +58,23 @@ impl KernelCache {
             self.invalidate_tail(node, end);
             return Ok(());
         }
-        // The resize may be waiting for these pages. The error unlocks them, and the kernel repeats a readahead.
         let await_resize = async {
             while !lower_size().await? {}
             Ok(())
         };
-        self.clock.timeout(READ_MAX, await_resize).await.unwrap_or(Err(Errno::INTR))
+        if let Some(lowered) = self.clock.timeout(READ_MAX, await_resize).await {
+            self.with_attributes(node, |cached| cached.read_refused_at = None);
+            return lowered;
+        }
+        // The resize may be waiting for these pages. An error unlocks them, and the kernel repeats a readahead once.
+        let now = self.now();
+        let refused_at = self.with_attributes(node, |cached| cached.read_refused_at.replace(now)).flatten();
+        if refused_at.is_none_or(|at| now >= at + 2 * READ_MAX) {
+            return Err(Errno::INTR);
+        }
+        tracing::warn!(inode = node.0, "a read races with two resizes, and may return zeroes instead of EOF");
+        self.invalidate_tail(node, end);
+        Ok(())
     }
 
     async fn serves_read_call(&self) -> bool {

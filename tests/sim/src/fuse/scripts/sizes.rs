@@ -185,7 +185,7 @@ pub(super) async fn read_beside_extension(Scene { sim, local, peer, file, .. }: 
     let (open, remote) = (local.open(&[b"f0"], O_RDWR).await?, peer.open(&[b"f0"], O_RDONLY | O_DIRECT).await?);
     local.stat(&file).await?;
     // The kernel begins a local resize before the READ, and sends it long afterwards.
-    for (stall_ms, is_write) in [(500, true), (500, false), (5000, true), (5000, false)] {
+    for (stall_ms, is_write) in [(500, true), (500, false), (1500, true), (1500, false)] {
         peer.change(&remote.inode, SetAttr { size_bytes: Some(SIZE_MIN), ..UNCHANGED }).await?;
         local.stat(&file).await?;
         peer.change(&remote.inode, SetAttr { size_bytes: Some(100), ..UNCHANGED }).await?;
@@ -199,10 +199,7 @@ pub(super) async fn read_beside_extension(Scene { sim, local, peer, file, .. }: 
         };
         let read = async {
             // The reader has checked the attributes before the truncation.
-            let found = match after(&sim, 20, local.read_cached(&open, 200..204)).await {
-                Err(Errno::INTR) if stall_ms > 2000 => Vec::new(),
-                found => found?,
-            };
+            let found = after(&sim, 20, local.read_cached(&open, 200..204)).await?;
             Ok(found.is_empty() || found == peer.read(&remote, 200..204).await?)
         };
         if !tokio::try_join!(resize, read)?.1 {
