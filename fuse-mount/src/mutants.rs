@@ -25,6 +25,8 @@ mutant::declare! {
         WriteAtFreezeBarrier,
         /// A write-through always records the pages as cached that it has not brought up to date.
         CacheLockedPage,
+        /// An invalidation that READs keep blocking sends its next notification at once.
+        InvalidateWithoutPause,
         /// A write-through leaves refilled pages in the page cache.
         KeepRefilledPages,
         /// A reply gets a timeout although the glock was demoted to unlocked after it was read.

@@ -93,6 +93,7 @@ fn scripted_races_detect_their_mutant_on_each_affected_kernel() {
         (Script::RefreshBesideLookup, "ResizeInLookup", None),
         (Script::FreezeBesideStore, "WriteAtFreezeBarrier", OLD),
         (Script::FreezeBesideWrites, "CacheReadWrite,CacheLockedPage", None),
+        (Script::WritesBesideRefaults, "InvalidateWithoutPause", None),
         (Script::Blackout, "IgnoreBlockedPages", None),
     ] {
         for generation in GENERATIONS {

@@ -88,9 +88,11 @@ impl PageInvalidation {
         }));
         let interval = *stuck_after;
         let mut waited = Duration::ZERO;
+        let mut is_blocked = false;
         while cache.clock.timeout(interval, &mut notified).await.is_none() {
             tracing::debug!(inode = node.0, reason = "the invalidation is blocked or slow", "admitting parked READs");
             cache.admit_parked(node, &self.range);
+            is_blocked = true;
             *stuck_after = (interval * 2).min(STUCK_AFTER_MAX);
             waited += interval;
             if waited >= WARN_AFTER {
@@ -100,6 +102,12 @@ impl PageInvalidation {
                     "glock demotion waits for the kernel to write back and invalidate pages"
                 );
             }
+        }
+        // A reader whose pages were dropped before it could use them sends another READ at once. If that arrives only
+        // after the next notification was chosen, it blocks that one too, and so on without end.
+        let is_blocked_again = interval > STUCK_AFTER && is_blocked;
+        if is_blocked_again && !mutant!(InvalidateWithoutPause) {
+            cache.clock.sleep(STUCK_AFTER).await;
         }
     }
 

@@ -293,7 +293,7 @@ impl Kernel {
     }
 
     /// Writes back and removes pages, in one pass. A page stays if it is added at an index that was already passed.
-    pub(super) async fn invalidate_pages(self: &Arc<Self>, inode: &Arc<Inode>, mut indices: Range<u64>) {
+    pub(in super::super) async fn invalidate_pages(self: &Arc<Self>, inode: &Arc<Inode>, mut indices: Range<u64>) {
         inode.pages(indices.clone()).iter().for_each(|page| page.state.lock().is_mapped = false);
         while let pages @ [.., last] = inode.pages(indices.clone()).as_slice() {
             for page in pages {

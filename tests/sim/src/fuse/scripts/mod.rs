@@ -128,6 +128,8 @@ pub enum Script {
     AppendBesideRefresh,
     /// The same if an fstat(2) overtakes a lookup, after the peer's next append.
     RefreshBesideLookup,
+    /// A reader that loses each of its pages to an invalidation does not hold up a peer's write.
+    WritesBesideRefaults,
 }
 
 impl Script {
@@ -183,6 +185,7 @@ impl Script {
         Self::ReadBesideExtension,
         Self::AppendBesideRefresh,
         Self::RefreshBesideLookup,
+        Self::WritesBesideRefaults,
     ];
 }
 
@@ -246,6 +249,7 @@ async fn play(script: Script, sim: &Arc<Simulation>, setup: &Setup) -> Result<bo
         Script::Store => pages::store(scene).await,
         Script::EarlyWriteback => pages::early_writeback(scene).await,
         Script::Refill => pages::refill(scene).await,
+        Script::WritesBesideRefaults => pages::writes_beside_refaults(scene).await,
         Script::FreezeBesideWrites => pages::freeze_beside_writes(scene).await,
         Script::FreezeBesideStore => pages::freeze_beside_store(scene).await,
         Script::Truncation => sizes::truncation(scene).await,

@@ -63,6 +63,37 @@ pub(super) async fn refill(Scene { sim, local, peer, .. }: Scene) -> Result<bool
     Ok(local.load(&mapping, 0..PAGE_BYTES).await? == data)
 }
 
+pub(super) async fn writes_beside_refaults(Scene { sim, local, peer, file, .. }: Scene) -> Result<bool, Errno> {
+    let (open, remote) = (local.open(&[b"f0"], O_RDONLY).await?, peer.open(&[b"f0"], O_WRONLY).await?);
+    // The reader thus locks its next page before the next invalidation begins.
+    local.kernel.call_delay.store(MS / 2, Ordering::Relaxed);
+    let keep_reading = async {
+        loop {
+            // As in a long read(2), no GETATTR comes first.
+            local.read_page(&open, 0).await?;
+            // The daemon does not learn that the kernel has reclaimed the page.
+            local.kernel.invalidate_pages(&file, 0..1).await;
+            sim.sleep_between(0, MS).await;
+        }
+    };
+    let writes = async {
+        for _ in 0..100 {
+            sim.sleep_between(20 * MS, 25 * MS).await;
+            let began = sim.now();
+            peer.write(&remote, 0, b"peer").await?;
+            if sim.now() - began > SECOND / 4 {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    };
+    tokio::select! {
+        biased;
+        result = keep_reading => result,
+        result = writes => result,
+    }
+}
+
 pub(super) async fn freeze_beside_store(Scene { sim, local, peer, peer_fs, .. }: Scene) -> Result<bool, Errno> {
     let (open, remote) = (local.open(&[b"f0"], O_RDWR).await?, peer.open(&[b"f0"], O_RDWR).await?);
     let (mapping, remote_mapping) = (local.map(&open).await?, peer.map(&remote).await?);
