@@ -19,7 +19,7 @@ class Lab(contextlib.ExitStack):
 
     def __init__(self, directory: Path, kernel: Kernel, host_root: bool = False) -> None:
         super().__init__()
-        self.directory = directory
+        self.directory, self.kernel = directory, kernel
         # Guests see this directory as /host, read-only.
         self.share = directory / "share"
         self.passed = self.failed = 0
