@@ -1,6 +1,6 @@
 //! Defines the caching modes of a mount, and `KernelCache`, the state that requests and glock demotions share.
 
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
@@ -56,6 +56,7 @@ pub(crate) struct KernelCache {
     /// Signalled when a READ or an invalidation of pages ends.
     pub(super) changed: Notify,
     pub(super) probes: Mutex<Vec<Weak<MountProbe>>>,
+    pub(super) probe_count: AtomicU64,
     pub(super) has_warned_of_probes: AtomicBool,
     pub(super) ledger: OnceLock<Arc<Ledger>>,
     /// A daemon restart is waiting for the timeouts to expire, so replies get none.
@@ -80,6 +81,7 @@ impl KernelCache {
             table: Mutex::new(CacheTable::new()),
             changed: Notify::new(),
             probes: Mutex::default(),
+            probe_count: AtomicU64::new(0),
             has_warned_of_probes: AtomicBool::new(false),
             ledger: OnceLock::new(),
             is_uncached: AtomicBool::new(false),

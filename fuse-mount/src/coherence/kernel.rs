@@ -85,6 +85,7 @@ pub trait Kernel: std::fmt::Debug + Send + Sync {
 /// kernel applied a reply, but the thread that made the request can read the cached result.
 #[derive(Debug)]
 pub struct MountProbe {
+    pub(super) number: u64,
     pub node: FuseNodeId,
     pub ino: u64,
     pub generation: u64,
@@ -104,16 +105,16 @@ pub struct MountProbe {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Shrinker {
     Thread(u32),
-    /// The address of a probe. Its thread goes on to serve others.
-    Probe(usize),
+    /// The number of a probe. Its thread goes on to serve others.
+    Probe(u64),
 }
 
 impl Shrinker {
     /// A thread that the daemon cannot see. It never ends.
     pub(super) const UNKNOWN: Self = Self::Thread(0);
 
-    pub(super) fn of_probe(probe: &MountProbe) -> Self {
-        Self::Probe(std::ptr::from_ref(probe).addr())
+    pub(super) const fn of_probe(probe: &MountProbe) -> Self {
+        Self::Probe(probe.number)
     }
 }
 

@@ -60,6 +60,7 @@ impl KernelCache {
     ) -> Option<Arc<MountProbe>> {
         let (ino, generation) = self.with_attributes(node, |cached| cached.identity())?;
         let probe = Arc::new(MountProbe {
+            number: self.probe_count.fetch_add(1, Ordering::Relaxed),
             node,
             ino,
             generation,
