@@ -89,6 +89,9 @@ impl Path {
             Request::Discard(len_bytes) => *len_bytes,
         };
         self.geometry().check(operation, offset_bytes, len_bytes)?;
+        if !self.counts_flushes {
+            tracing::trace!(?operation, offset_bytes, len_bytes, "request to the cluster area");
+        }
         if self.counts_flushes && matches!(request, Request::Flush | Request::Write(_, Durability::Durable)) {
             self.process.flushes.fetch_add(1, Ordering::Relaxed);
         }
