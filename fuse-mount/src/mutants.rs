@@ -105,6 +105,8 @@ mutant::declare! {
         FailReadBesideResize,
         /// Such a read(2) gets zeroes instead of EOF.
         ReadZeroesBesideResize,
+        /// An invalidation waits for the pages of a READ that waits for a local resize.
+        InvalidateWithdrawnPages,
         /// A reply raises `i_size` while a probe is applying an earlier size.
         GrowDuringRefresh,
         /// The thread of a lookup applies the new size of an open file.

@@ -89,6 +89,7 @@ fn scripted_races_detect_their_mutant_on_each_affected_kernel() {
         (Script::RepeatedSplice, "CacheReadWrite,ForgetShrinkers", None),
         (Script::FaultBesideResize, "FailReadBesideResize", None),
         (Script::ReadBesideExtension, "ReadZeroesBesideResize", None),
+        (Script::ReadBesideWaitingResize, "InvalidateWithdrawnPages", None),
         (Script::AppendBesideRefresh, "GrowDuringRefresh", None),
         (Script::RefreshBesideLookup, "ResizeInLookup", None),
         (Script::FreezeBesideStore, "WriteAtFreezeBarrier", OLD),

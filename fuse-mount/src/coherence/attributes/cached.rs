@@ -11,7 +11,6 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use super::size::SizeState;
-use crate::coherence::timeouts::CacheTime;
 
 /// The daemon's record of the attributes that the kernel has cached for an inode.
 #[derive(Debug)]
@@ -32,8 +31,6 @@ pub(crate) struct CachedAttributes {
     pub(super) is_truncating: bool,
     /// No READ has returned data beyond this offset since the last truncation.
     pub(super) read_end: u64,
-    /// When a READ has last given up its wait for a local resize.
-    pub(super) read_refused_at: Option<CacheTime>,
     /// The mtime of the last reply, and the number of further reads whose GETATTR may return it instead of a newer one.
     pub(super) mtime: Timestamp,
     pub(super) mtime_repeats: u64,

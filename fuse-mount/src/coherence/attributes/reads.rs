@@ -16,7 +16,7 @@ use crate::kernel::{Errno, FuseNodeId, requester};
 /// waiting for the read.
 const DISCARDS_MAX: (u32, Duration) = (8, Duration::from_millis(100));
 /// A READ that has waited this long for `i_size` to change is assumed to block that change itself.
-const READ_MAX: Duration = Duration::from_secs(1);
+pub(in super::super) const READ_MAX: Duration = Duration::from_secs(1);
 
 impl KernelCache {
     pub(in super::super) fn note_read(&self, node: FuseNodeId, end: u64) {
@@ -36,9 +36,11 @@ impl KernelCache {
     /// `i_size` itself if the inode was invalidated during the read. Zeroes are correct where the file has grown since,
     /// because a write to those pages waits for the read.
     ///
+    /// Returns false if a local resize keeps `i_size` too large, and the READ must wait for that.
+    ///
     /// # Errors
     /// As [`KernelCache::delay_read`].
-    pub(in super::super) async fn short_read(self: &Arc<Self>, fs: &Fs, ino: InodeNo, end: u64) -> Result<(), Errno> {
+    pub(in super::super) async fn short_read(self: &Arc<Self>, fs: &Fs, ino: InodeNo, end: u64) -> Result<bool, Errno> {
         let node = FuseNodeId(ino.get());
         let may_be_stale = self.with_attributes(node, |cached| {
             cached.size.short_read(end);
@@ -46,35 +48,17 @@ impl KernelCache {
             !cached.size.is_settled()
         });
         if may_be_stale != Some(true) || mutant!(SkipShortRead) {
-            return Ok(());
+            return Ok(true);
         }
-        let lower_size = async || self.delay_read(fs, ino, end, |i_size, size| i_size > size).await;
-        if lower_size().await? {
-            return Ok(());
+        if self.delay_read(fs, ino, end, |i_size, size| i_size > size).await? {
+            return Ok(true);
         }
-        // A local resize keeps `i_size` as it is. An error would kill a page fault with SIGBUS, and a mapping shows
-        // zeroes beyond EOF anyway.
-        if !self.serves_read_call().await || mutant!(ReadZeroesBesideResize) {
-            self.invalidate_tail(node, end);
-            return Ok(());
+        if self.serves_read_call().await && !mutant!(ReadZeroesBesideResize) {
+            return Ok(false);
         }
-        let await_resize = async {
-            while !lower_size().await? {}
-            Ok(())
-        };
-        if let Some(lowered) = self.clock.timeout(READ_MAX, await_resize).await {
-            self.with_attributes(node, |cached| cached.read_refused_at = None);
-            return lowered;
-        }
-        // The resize may be waiting for these pages. An error unlocks them, and the kernel repeats a readahead once.
-        let now = self.now();
-        let refused_at = self.with_attributes(node, |cached| cached.read_refused_at.replace(now)).flatten();
-        if refused_at.is_none_or(|at| now >= at + 2 * READ_MAX) {
-            return Err(Errno::INTR);
-        }
-        tracing::warn!(inode = node.0, "a read races with two resizes, and may return zeroes instead of EOF");
+        // An error would kill a page fault with SIGBUS, and a mapping shows zeroes beyond EOF anyway.
         self.invalidate_tail(node, end);
-        Ok(())
+        Ok(true)
     }
 
     async fn serves_read_call(&self) -> bool {

@@ -68,7 +68,6 @@ impl KernelCache {
             access_replied: 0,
             is_truncating: false,
             read_end: 0,
-            read_refused_at: None,
             mtime: attr.mtime,
             mtime_repeats: 0,
             barrier: Weak::new(),

@@ -49,6 +49,8 @@ pub(crate) struct CachedFile {
     /// The READs that are being served.
     pub(super) reading: Vec<Range<u64>>,
     pub(super) parked: Vec<ParkedRead>,
+    /// The READs that have just given way to a local resize. The kernel has their pages locked and empty.
+    pub(super) withdrawn: Vec<Range<u64>>,
     /// The live `PageInvalidation`s. New READs are parked while there is one.
     pub(super) invalidations: usize,
     /// The write-throughs beside another invalidation, since there was none.
@@ -82,6 +84,7 @@ impl CachedFile {
         !self.has_pages()
             && self.reading.is_empty()
             && self.parked.is_empty()
+            && self.withdrawn.is_empty()
             && self.zeroings.is_idle()
             && self.opens + self.writers + self.stale_tails + self.invalidations + self.invalidators + self.exposures
                 == 0
@@ -137,6 +140,12 @@ impl CachedFile {
     pub(super) fn note_cached(&mut self, range: Range<u64>) {
         self.cached.insert(range);
         self.is_writable |= self.writers > 0;
+    }
+
+    /// Records that a READ has the pages of `range` locked and empty, so that no invalidation needs to wait for them.
+    pub(super) fn note_empty(&mut self, range: &Range<u64>) {
+        self.cached.remove(range);
+        self.refills.ranges.remove(range);
     }
 
     /// Begins to serve a READ.

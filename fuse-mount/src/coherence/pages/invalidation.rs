@@ -12,6 +12,7 @@ use futures_util::future::OptionFuture;
 
 use super::STUCK_AFTER;
 use super::file::{CachedFile, ParkedRead};
+use super::ranges::overlap;
 use crate::coherence::cache::{KernelCache, POLL};
 use crate::coherence::kernel::{Action, Kernel};
 use crate::coherence::probes::WARN_AFTER;
@@ -65,6 +66,32 @@ impl PageInvalidation {
     /// Has the kernel write back and invalidate `range`. Each time that this has been blocked for `stuck_after`, the
     /// parked READs of `self.range` are admitted, and `stuck_after` doubles for the next call.
     pub(super) async fn notify(&self, range: Range<u64>, stuck_after: &mut Duration) {
+        let mut parts = vec![range];
+        while let Some(part) = parts.pop() {
+            tokio::select! {
+                biased;
+                () = self.notify_part(part.clone(), stuck_after) => {}
+                withdrawn = self.until_withdrawn(&part) => {
+                    let rest = [part.start..withdrawn.start, withdrawn.end..part.end];
+                    parts.extend(rest.into_iter().filter(|rest| !rest.is_empty()));
+                }
+            }
+        }
+    }
+
+    /// Returns the pages of a withdrawn READ that overlaps `range`. They need no invalidation, but would block it.
+    async fn until_withdrawn(&self, range: &Range<u64>) -> Range<u64> {
+        let find = |file: &CachedFile| file.withdrawn.iter().find(|read| overlap(read, range)).cloned();
+        loop {
+            let changed = self.cache.changed.notified();
+            if let Some(withdrawn) = self.cache.table.lock().file(self.node).and_then(find) {
+                return withdrawn;
+            }
+            changed.await;
+        }
+    }
+
+    async fn notify_part(&self, range: Range<u64>, stuck_after: &mut Duration) {
         let cache = &self.cache;
         let node = self.node;
         let Some(kernel) = cache.kernel() else { return };

@@ -7,9 +7,12 @@ use std::sync::Arc;
 use fs_core::interrupt;
 use tokio::sync::oneshot;
 
+use super::YIELD_MAX;
 use super::file::{CachedFile, ParkedRead};
 use super::ranges::overlap;
+use crate::coherence::attributes::READ_MAX;
 use crate::coherence::cache::KernelCache;
+use crate::coherence::timeouts::CacheTime;
 use crate::kernel::{Errno, FuseNodeId, requester};
 
 /// A READ for the page cache that is being served.
@@ -33,6 +36,49 @@ impl Drop for AdmittedRead {
                 file.reading = Vec::new();
             }
         });
+    }
+}
+
+impl AdmittedRead {
+    /// *Withdraws* a READ that a local resize has kept from its reply `since` then. The READ must begin again.
+    ///
+    /// The resize may be waiting for a demotion, and that for the invalidation of these pages. They are still empty, so
+    /// the invalidation now skips them.
+    ///
+    /// # Errors
+    /// `EINTR` after `READ_MAX`, because the resize may be waiting in the kernel for these pages. The error unlocks
+    /// them. The kernel repeats a readahead once, and then passes the error to the process.
+    pub(super) async fn yield_to_resize(self, since: CacheTime) -> Result<(), Errno> {
+        let (cache, node, range) = (Arc::clone(&self.cache), self.node, self.range.clone());
+        if cache.now() >= since + READ_MAX {
+            tracing::warn!(inode = node.0, "a read races with a peer's truncation and a local resize; it gets EINTR");
+            return Err(Errno::INTR);
+        }
+        if mutant!(InvalidateWithdrawnPages) {
+            return Ok(());
+        }
+        cache.with_file(node, |file| {
+            file.note_empty(&range);
+            file.withdrawn.push(range.clone());
+        });
+        let _withdrawn = WithdrawnRead { cache: &cache, node, range };
+        // This wakes the invalidation.
+        drop(self);
+        cache.clock.sleep(YIELD_MAX).await;
+        Ok(())
+    }
+}
+
+/// Removes an entry of `CachedFile::withdrawn` when it is dropped.
+struct WithdrawnRead<'a> {
+    cache: &'a KernelCache,
+    node: FuseNodeId,
+    range: Range<u64>,
+}
+
+impl Drop for WithdrawnRead<'_> {
+    fn drop(&mut self) {
+        self.cache.with_file(self.node, |file| file.withdrawn.retain(|range| *range != self.range));
     }
 }
 
@@ -65,9 +111,7 @@ impl KernelCache {
         let thread = requester::thread();
         loop {
             let admitted = self.table.lock().with_file(node, |file, is_frozen| {
-                // These pages are locked and empty, so no invalidation needs to wait for them.
-                file.cached.remove(&range);
-                file.refills.ranges.remove(&range);
+                file.note_empty(&range);
                 if file.admits_reads(is_frozen) {
                     return Ok(self.admit(node, file, range.clone(), thread));
                 }

@@ -72,23 +72,28 @@ impl Coherence {
         if reader == Reader::Process {
             return self.read_directly(cache, ino, range, len).await;
         }
-        let reading = cache.begin_read(FuseNodeId(ino.get()), range).await?;
-        // A read-only open has counted as an access already.
-        let intent = requester::intent();
-        let data = if reading.is_writable && intent.access != AccessMode::Read && !intent.keeps_atime {
-            self.fs.access_pages(ino, offset, len).await?
-        } else {
-            self.fs.read_pages(ino, offset, len, reading.is_writable).await?
-        };
-        let end = offset.saturating_add(data.len() as u64);
-        cache.note_read(FuseNodeId(ino.get()), end);
-        if (data.len() as u64) < u64::from(len) {
-            cache.short_read(&self.fs, ino, end).await?;
+        let node = FuseNodeId(ino.get());
+        let mut blocked_since = None;
+        loop {
+            let reading = cache.begin_read(node, range.clone()).await?;
+            // A read-only open has counted as an access already.
+            let intent = requester::intent();
+            let data = if reading.is_writable && intent.access != AccessMode::Read && !intent.keeps_atime {
+                self.fs.access_pages(ino, offset, len).await?
+            } else {
+                self.fs.read_pages(ino, offset, len, reading.is_writable).await?
+            };
+            let end = offset.saturating_add(data.len() as u64);
+            cache.note_read(node, end);
+            if end < range.end && !cache.short_read(&self.fs, ino, end).await? {
+                reading.yield_to_resize(*blocked_since.get_or_insert(cache.now())).await?;
+                continue;
+            }
+            if reading.is_writable {
+                cache.prepare_writable_read(&self.fs, ino, (offset, &data), self.may_write_through()).await?;
+            }
+            return Ok(data);
         }
-        if reading.is_writable {
-            cache.prepare_writable_read(&self.fs, ino, (offset, &data), self.may_write_through()).await?;
-        }
-        Ok(data)
     }
 
     async fn read_directly(

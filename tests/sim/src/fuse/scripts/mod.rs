@@ -130,6 +130,8 @@ pub enum Script {
     RefreshBesideLookup,
     /// A reader that loses each of its pages to an invalidation does not hold up a peer's write.
     WritesBesideRefaults,
+    /// A read(2) that a peer's truncation overtakes finds EOF, although a local resize waits for that peer's write.
+    ReadBesideWaitingResize,
 }
 
 impl Script {
@@ -186,6 +188,7 @@ impl Script {
         Self::AppendBesideRefresh,
         Self::RefreshBesideLookup,
         Self::WritesBesideRefaults,
+        Self::ReadBesideWaitingResize,
     ];
 }
 
@@ -265,6 +268,7 @@ async fn play(script: Script, sim: &Arc<Simulation>, setup: &Setup) -> Result<bo
         Script::RepeatedSplice => sizes::repeated_splice(scene).await,
         Script::SpliceBesideWriteback => sizes::splice_beside_writeback(scene).await,
         Script::ReadBesideExtension => sizes::read_beside_extension(scene).await,
+        Script::ReadBesideWaitingResize => sizes::read_beside_waiting_resize(scene).await,
         Script::AppendBesideRefresh | Script::RefreshBesideLookup => sizes::growth_beside_refresh(scene).await,
         Script::FaultBesideResize => sizes::fault_beside_resize(scene).await,
         Script::ZeroesBesideSlowProbes => sizes::zeroes_beside_slow_probes(scene).await,

@@ -181,6 +181,18 @@ pub(super) async fn zeroes_beside_slow_probes(Scene { local, file, .. }: Scene) 
     Ok(local.sync(&open, true).await.is_ok() && local.read(&open, end..end + 4).await? == [0; 4])
 }
 
+pub(super) async fn read_beside_waiting_resize(Scene { sim, local, peer, file, .. }: Scene) -> Result<bool, Errno> {
+    let (open, remote) = (local.open(&[b"f0"], O_RDONLY).await?, peer.open(&[b"f0"], O_WRONLY).await?);
+    local.stat(&file).await?;
+    peer.change(&remote.inode, SetAttr { size_bytes: Some(100), ..UNCHANGED }).await?;
+    // The resize arrives behind the peer's write, for which this node must invalidate the pages of the READ.
+    let resizer = local.delayed(80 * MS, 0);
+    let resize = resizer.change(&file, SetAttr { size_bytes: Some(150), ..UNCHANGED });
+    let (read, write) = (local.read_cached(&open, 200..204), peer.write(&remote, 0, b"peer"));
+    let (resized, found, written) = tokio::join!(resize, after(&sim, 20, read), after(&sim, 50, write));
+    resized.and(written).map(|_| found == Ok(Vec::new()))
+}
+
 pub(super) async fn read_beside_extension(Scene { sim, local, peer, file, .. }: Scene) -> Result<bool, Errno> {
     let (open, remote) = (local.open(&[b"f0"], O_RDWR).await?, peer.open(&[b"f0"], O_RDONLY | O_DIRECT).await?);
     local.stat(&file).await?;
