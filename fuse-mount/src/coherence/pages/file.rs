@@ -69,6 +69,9 @@ pub(crate) struct CachedFile {
     pub(super) zeroings: Zeroings,
     /// The pages of a write-through that is being executed. No READ of them is admitted.
     pub(super) writing: Option<Range<u64>>,
+    /// The same for the ranges of `KernelCache::exclude`. A mapping could dirty a page with the former data, and its
+    /// writeback would undo the write.
+    pub(super) excluded: Vec<Range<u64>>,
 }
 
 impl CachedFile {
@@ -146,6 +149,17 @@ impl CachedFile {
     pub(super) fn note_empty(&mut self, range: &Range<u64>) {
         self.cached.remove(range);
         self.refills.ranges.remove(range);
+    }
+
+    pub(super) fn is_excluded(&self, range: &Range<u64>) -> bool {
+        self.excluded.iter().any(|excluded| overlap(excluded, range))
+    }
+
+    /// The pages of a READ that overlaps `range` and is not being served: it is withdrawn, or must stay parked. They are
+    /// empty, and would block an invalidation.
+    pub(super) fn withheld(&self, range: &Range<u64>) -> Option<Range<u64>> {
+        let parked = self.parked.iter().map(|parked| &parked.range).filter(|read| self.is_excluded(read));
+        self.withdrawn.iter().chain(parked).find(|read| overlap(read, range)).cloned()
     }
 
     /// Begins to serve a READ.

@@ -1,7 +1,7 @@
 //! Has the kernel write back and invalidate a file's pages, while new READs are *parked* (delayed).
 //!
 //! A parked READ has its pages locked, so the kernel's invalidation may wait for it. A blocked invalidation therefore
-//! admits the parked READs, and then invalidates their pages too.
+//! admits the parked READs, and then invalidates their pages too. It skips the pages of a READ that cannot be served.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -12,7 +12,6 @@ use futures_util::future::OptionFuture;
 
 use super::STUCK_AFTER;
 use super::file::{CachedFile, ParkedRead};
-use super::ranges::overlap;
 use crate::coherence::cache::{KernelCache, POLL};
 use crate::coherence::kernel::{Action, Kernel};
 use crate::coherence::probes::WARN_AFTER;
@@ -33,6 +32,8 @@ pub(crate) struct PageInvalidation {
     /// The requester holds no inode lock, so the invalidation may wait for that lock, and with it for the writeback
     /// that the kernel holds back.
     pub(in super::super) passes_inode_lock: bool,
+    /// `range` is in `CachedFile::excluded`.
+    pub(super) is_excluding: bool,
 }
 
 impl PageInvalidation {
@@ -71,23 +72,20 @@ impl PageInvalidation {
             tokio::select! {
                 biased;
                 () = self.notify_part(part.clone(), stuck_after) => {}
-                withdrawn = self.until_withdrawn(&part) => {
-                    let rest = [part.start..withdrawn.start, withdrawn.end..part.end];
+                withheld = self.until_withheld(&part) => {
+                    let rest = [part.start..withheld.start, withheld.end..part.end];
                     parts.extend(rest.into_iter().filter(|rest| !rest.is_empty()));
                 }
             }
         }
     }
 
-    /// Returns the pages of a withdrawn READ that overlaps `range`. They need no invalidation, but would block it.
-    async fn until_withdrawn(&self, range: &Range<u64>) -> Range<u64> {
-        let find = |file: &CachedFile| file.withdrawn.iter().find(|read| overlap(read, range)).cloned();
+    async fn until_withheld(&self, range: &Range<u64>) -> Range<u64> {
         loop {
-            let changed = self.cache.changed.notified();
-            if let Some(withdrawn) = self.cache.table.lock().file(self.node).and_then(find) {
-                return withdrawn;
+            self.cache.clock.sleep(STUCK_AFTER).await;
+            if let Some(withheld) = self.cache.table.lock().file(self.node).and_then(|file| file.withheld(range)) {
+                return withheld;
             }
-            changed.await;
         }
     }
 
@@ -164,6 +162,20 @@ impl PageInvalidation {
         }
     }
 
+    /// As `invalidate_after_reads`. From then on, other invalidations admit no READ of these pages either.
+    pub(super) async fn exclude(&mut self) {
+        while !self.is_excluding {
+            self.invalidate_after_reads().await;
+            self.is_excluding = self.cache.with_file(self.node, |file| {
+                let is_empty = file.reading.is_empty() && !self.has_work(file);
+                if is_empty {
+                    file.excluded.push(self.range.clone());
+                }
+                is_empty
+            });
+        }
+    }
+
     pub(in super::super) fn is_complete(&self) -> bool {
         !self.cache.file_matches(self.node, |file| self.has_work(file))
     }
@@ -188,6 +200,11 @@ impl Drop for PageInvalidation {
         let node = self.node;
         let sent: Vec<_> = cache.table.lock().with_file(node, |file, is_frozen| {
             file.invalidations -= 1;
+            if self.is_excluding
+                && let Some(index) = file.excluded.iter().position(|range| *range == self.range)
+            {
+                file.excluded.swap_remove(index);
+            }
             if file.invalidations == 0 {
                 file.overtaking_writes = 0;
             }

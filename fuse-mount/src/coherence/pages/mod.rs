@@ -221,8 +221,8 @@ impl KernelCache {
 
     /// Invalidates `range`, and keeps it out of the page cache until the result is dropped.
     async fn exclude(self: &Arc<Self>, node: FuseNodeId, range: Range<u64>) -> PageInvalidation {
-        let invalidation = self.begin_invalidation(node, pages_of(&range), false);
-        invalidation.invalidate_after_reads().await;
+        let mut invalidation = self.begin_invalidation(node, pages_of(&range), false);
+        invalidation.exclude().await;
         invalidation
     }
 
@@ -293,7 +293,14 @@ impl KernelCache {
         keeps_readable: bool,
     ) -> PageInvalidation {
         self.with_file(node, |file| file.invalidations += 1);
-        PageInvalidation { cache: Arc::clone(self), node, range, keeps_readable, passes_inode_lock: false }
+        PageInvalidation {
+            cache: Arc::clone(self),
+            node,
+            range,
+            keeps_readable,
+            passes_inode_lock: false,
+            is_excluding: false,
+        }
     }
 
     /// Begins to invalidate the pages of each open file, because this node has no lease. OPEN waits for the lease.

@@ -62,7 +62,6 @@ impl AdmittedRead {
             file.withdrawn.push(range.clone());
         });
         let _withdrawn = WithdrawnRead { cache: &cache, node, range };
-        // This wakes the invalidation.
         drop(self);
         cache.clock.sleep(YIELD_MAX).await;
         Ok(())
@@ -134,13 +133,13 @@ impl KernelCache {
         }
     }
 
-    /// Admits the parked READs that overlap `range`, except those of pages that a write-through is writing.
+    /// Admits the parked READs that overlap `range`, except those of pages that are being written.
     pub(super) fn admit_parked(self: &Arc<Self>, node: FuseNodeId, range: &Range<u64>) {
         let mut undelivered = Vec::new();
         self.with_file(node, |file| {
             for parked in std::mem::take(&mut file.parked) {
                 let is_written = file.writing.as_ref().is_some_and(|writing| overlap(writing, &parked.range));
-                if overlap(&parked.range, range) && !is_written {
+                if overlap(&parked.range, range) && !is_written && !file.is_excluded(&parked.range) {
                     undelivered.extend(parked.admit.send(self.admit(node, file, parked.range, parked.thread)).err());
                 } else {
                     file.parked.push(parked);

@@ -112,6 +112,24 @@ async fn overlapping_writes_let_a_parked_read_pass() {
 }
 
 #[tokio::test]
+async fn a_blocked_invalidation_admits_no_read_of_pages_that_a_write_has_excluded() {
+    let (pages, reader) = blocked();
+    let excluded = pages.exclude(FILE, PAGE..2 * PAGE).await;
+    let demotion = pages.begin_invalidation(FILE, ALL, false);
+    let mut invalidated = pin!(demotion.invalidate());
+    assert!(poll!(&mut invalidated).is_pending());
+    let mut read = pin!(pages.begin_read(FILE, 0..2 * PAGE));
+    assert!(poll!(&mut read).is_pending());
+    pages.admit_parked(FILE, &ALL);
+    assert!(poll!(&mut read).is_pending(), "the read would cache the data from before the write");
+    // The notification waits for the read, so the demotion must not wait for the notification.
+    invalidated.await;
+    drop((excluded, reader));
+    pages.admit_parked(FILE, &ALL);
+    drop(read.await.unwrap());
+}
+
+#[tokio::test]
 async fn the_pages_of_a_parked_read_need_no_invalidation() {
     let pages = pages();
     pages.cache_pages(FILE, 0..10);
