@@ -1,4 +1,4 @@
-"""A guest is resumed from a saved state, reverted to an older one, and cloned with its memory. No synced file is lost."""
+"""A guest is resumed from a saved state, reverted and cloned with its memory. No synced file is lost."""
 
 from launcher import Cluster, Guest, Lab, wait_until
 
