@@ -1,4 +1,4 @@
-//! The bounds of the cache timeouts that replies get.
+//! The bounds of the cache timeouts that replies get, and of the time that a reply waits for the kernel.
 
 use std::time::Duration;
 
@@ -16,3 +16,7 @@ pub(super) const FOREVER: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
 pub(super) const SHORT: Duration = Duration::from_millis(200);
 /// The kernel counts a timeout from when the requester wakes up, so a record outlives its timeout by this much.
 pub(super) const GRACE: Duration = Duration::from_secs(3);
+/// A READ that has waited this long for `i_size` to change is assumed to block that change itself.
+pub(super) const READ_MAX: Duration = Duration::from_secs(1);
+/// The longest time that a GETATTR yields to an invalidation, or a write to READs.
+pub(super) const YIELD_MAX: Duration = Duration::from_millis(50);

@@ -23,7 +23,6 @@ mod updates;
 
 pub(super) use cached::CachedAttributes;
 pub(super) use failed_writes::FailedWrites;
-pub(super) use reads::READ_MAX;
 pub(super) use size::SizeEffect;
 pub(super) use state::{AttributeState, AttributeTimeout};
 pub(super) use updates::UpdateGuard;

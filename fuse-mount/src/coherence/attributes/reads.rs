@@ -10,13 +10,12 @@ use fs_core::fs::Fs;
 
 use crate::coherence::cache::KernelCache;
 use crate::coherence::kernel::Action;
+use crate::coherence::timeouts::READ_MAX;
 use crate::kernel::{Errno, FuseNodeId, requester};
 
 /// If the kernel discards this many sizes, over at least this time, a local resize is in progress. That resize may be
 /// waiting for the read.
 const DISCARDS_MAX: (u32, Duration) = (8, Duration::from_millis(100));
-/// A READ that has waited this long for `i_size` to change is assumed to block that change itself.
-pub(in super::super) const READ_MAX: Duration = Duration::from_secs(1);
 
 impl KernelCache {
     pub(in super::super) fn note_read(&self, node: FuseNodeId, end: u64) {

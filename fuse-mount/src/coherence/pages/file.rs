@@ -155,8 +155,8 @@ impl CachedFile {
         self.excluded.iter().any(|excluded| overlap(excluded, range))
     }
 
-    /// The pages of a READ that overlaps `range` and is not being served: it is withdrawn, or must stay parked. They are
-    /// empty, and would block an invalidation.
+    /// The pages of a READ that overlaps `range` and is not being served: it is withdrawn, or must stay parked. They
+    /// are empty, and would block an invalidation.
     pub(super) fn withheld(&self, range: &Range<u64>) -> Option<Range<u64>> {
         let parked = self.parked.iter().map(|parked| &parked.range).filter(|read| self.is_excluded(read));
         self.withdrawn.iter().chain(parked).find(|read| overlap(read, range)).cloned()

@@ -41,6 +41,7 @@ use futures_util::{FutureExt, StreamExt};
 use super::cache::KernelCache;
 use super::probes::unless_killed;
 use super::table::{CacheTable, CachedInode};
+use super::timeouts::YIELD_MAX;
 use crate::kernel::{Errno, FuseNodeId, requester};
 pub(super) use file::CachedFile;
 pub(super) use invalidation::PageInvalidation;
@@ -52,8 +53,6 @@ pub(super) use state::PageState;
 /// An invalidation that takes longer is waiting for a parked READ, or writing back many pages. In the second case
 /// admitting READs could keep it from ever ending, so the time doubles with each attempt.
 const STUCK_AFTER: Duration = Duration::from_millis(2);
-/// The longest time that a GETATTR yields to an invalidation, or a write to READs.
-const YIELD_MAX: Duration = Duration::from_millis(50);
 /// How many write-throughs may prolong an invalidation with the partial pages that they keep locked.
 const OVERTAKING_WRITES_MAX: usize = 16;
 const WRITEBACK_CONCURRENCY: usize = 8;

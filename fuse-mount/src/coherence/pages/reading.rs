@@ -7,12 +7,10 @@ use std::sync::Arc;
 use fs_core::interrupt;
 use tokio::sync::oneshot;
 
-use super::YIELD_MAX;
 use super::file::{CachedFile, ParkedRead};
 use super::ranges::overlap;
-use crate::coherence::attributes::READ_MAX;
 use crate::coherence::cache::KernelCache;
-use crate::coherence::timeouts::CacheTime;
+use crate::coherence::timeouts::{CacheTime, READ_MAX, YIELD_MAX};
 use crate::kernel::{Errno, FuseNodeId, requester};
 
 /// A READ for the page cache that is being served.

@@ -11,13 +11,14 @@ use std::time::Duration;
 
 use fs_core::attr::Timestamp;
 
+use super::STUCK_AFTER;
 use super::file::{CachedFile, Refills};
 use super::invalidation::{Invalidator, PageInvalidation};
 use super::ranges::{overlap, pages_of};
-use super::{STUCK_AFTER, YIELD_MAX};
 use crate::coherence::attributes::CachedAttributes;
 use crate::coherence::cache::KernelCache;
 use crate::coherence::kernel_versions::MmapSupport;
+use crate::coherence::timeouts::YIELD_MAX;
 use crate::kernel::{FuseNodeId, requester};
 
 /// Reading this much again costs about as much as one GETATTR.

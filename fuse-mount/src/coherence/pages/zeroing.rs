@@ -16,10 +16,11 @@ use std::time::Duration;
 use fs_core::addr::InodeNo;
 use fs_core::fs::Fs;
 
+use super::STUCK_AFTER;
 use super::ranges::{overlap, pages_of};
-use super::{STUCK_AFTER, YIELD_MAX};
 use crate::coherence::cache::KernelCache;
 use crate::coherence::kernel::Action;
+use crate::coherence::timeouts::YIELD_MAX;
 use crate::kernel::{Errno, FuseNodeId};
 
 /// How long a READ waits for a probe that does not block, on an overloaded machine.
