@@ -47,6 +47,12 @@ fn the_cluster_survives_random_faults() {
     assert!(count < 200 || resumed > 0 && stalls > 0 && steady_reads > 0, "a part of the simulation never ran");
 }
 
+/// In this run a node resumes, begins a recovery, and is paused before its next heartbeat.
+#[test]
+fn the_watchdog_stays_armed_while_a_node_resumes() {
+    assert_eq!(run_seed(758_144_567, false).failure, None);
+}
+
 #[test]
 fn machines_with_the_same_identity_are_distinguished() {
     let faults = &[Fault::Pause, Fault::HangingWrite];

@@ -267,8 +267,9 @@ impl Simulation {
         let number = process.number;
         let drained = process.is_drained(now);
         let idle = drained && process.engine_writes == 0;
-        if !process.gate_is_open(local) && idle {
-            // With the gate closed and no write in flight, the watchdog has nothing to guard.
+        // The watchdog then has nothing to guard. As in the daemon, a closed gate is not enough: that of a resuming node
+        // opens within its lease, and so without a pet.
+        if !process.gate_is_open(local) && !process.engine.has_lease() && idle {
             process.engine.note_writes_stopped();
             self.machines[machine].watchdog = None;
         }
