@@ -8,6 +8,7 @@ import itertools
 import mmap
 import os
 import random
+import subprocess
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from functools import partial
@@ -18,6 +19,8 @@ PAGES = [f"site/a{n % 4}/b{n % 12}/page{n}" for n in range(240)]
 KEYS = [f"{n % 16:x}/key{n}" for n in range(160)]
 SESSIONS = [f"sess_{n}" for n in range(100)]
 LOGS = [f"out{n}" for n in range(6)]
+TREES = [f"tree{n}" for n in range(16)]
+TREE_FILES = [f"{tree}/{n // 2}/{n}" for tree in TREES for n in range(200)]
 
 
 @dataclass
@@ -279,7 +282,39 @@ def guest(worker: Worker) -> Steps:
             os.fdatasync(file)
 
 
-WORKLOADS = {
+def overwrite(worker: Worker) -> Steps:
+    """One of the threads that write the image of their node directly, as QEMU's do by default."""
+    file, piece = os.open(f"vm{worker.node}", os.O_RDWR | os.O_DIRECT), mmap.mmap(-1, 16384)
+    while True:
+        yield True
+        os.pwrite(file, piece, worker.random.randrange(1024) * 16384)
+
+
+def serve_after_trees(worker: Worker) -> Steps:
+    """Has read the former releases of a site, and now serves the current one."""
+    for path in TREE_FILES:
+        get(path)
+    return serve(worker)
+
+
+def change_trees(_: Worker, command: str) -> Steps:
+    for tree in TREES:
+        yield True
+        subprocess.run(command.format(tree).split(), check=True)
+    raise AssertionError("all trees are used up: lower --seconds, or raise --think")
+
+
+def make_releases() -> None:
+    make(files=TREE_FILES, size=6000)
+    make(files=PAGES, size=12000)
+
+
+def tree_workload(command: str) -> Workload:
+    change = Role(partial(change_trees, command=command), "change", 1, last_node, 200)
+    return Workload(make_releases, [change, Role(serve_after_trees, "serve", 3, other_nodes)])
+
+
+DEFAULT_WORKLOADS = {
     "web-deploy": Workload(
         partial(make, files=PAGES, size=12000),
         [Role(serve, "serve", 7, other_nodes), Role(deploy, "deploy", 1, last_node, 10)],
@@ -322,4 +357,12 @@ WORKLOADS = {
     "own-directories": Workload(make, [Role(scratch)]),
     "own-maildirs": Workload(make, [Role(deliver_locally)]),
     "vm-images": Workload(partial(make_sparse, 1024 * MIB, "vm0", "vm1", "vm2", "vm3"), [Role(guest)]),
+}
+
+# Long pauses or none set these apart, so they are no part of the mean of the others.
+WORKLOADS = DEFAULT_WORKLOADS | {
+    "tree-rm": tree_workload("rm -r {0}"),
+    "tree-cp": tree_workload("cp -al {0} {0}.copy"),
+    "tree-chown": tree_workload("chown -R 7 {0}"),
+    "threads": Workload(partial(make, files=[f"vm{n}" for n in range(4)], size=16 * MIB), [Role(overwrite, pause_ms=0)]),
 }
