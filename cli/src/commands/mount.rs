@@ -116,6 +116,10 @@ Filesystem:
                      only those of this mount, which makes reading faster
   rdwr=auto|cached   O_RDWR descriptors use the page cache only before Linux
                      6.12 (default), or always; cached calls are not atomic
+  direct_writes=auto|parallel
+                     threads write one file with O_DIRECT in parallel on Linux
+                     6.2 to 6.11 (default), or on later kernels too, which then
+                     cache and map files as those do
   on_loss=refuse|continue
                      after a daemon has lost changes or locks, refuse changes
                      until the affected programs have exited (default), or let

@@ -83,6 +83,8 @@ pub(crate) struct Coherence {
     pub(crate) omits_opens: bool,
     /// The mount has the option `rdwr=cached`.
     pub(crate) caches_read_write: bool,
+    /// The mount has the option `direct_writes=parallel`.
+    pub(crate) prefers_parallel_writes: bool,
 }
 
 impl Coherence {
@@ -100,6 +102,7 @@ impl Coherence {
             explained_causes: Mutex::default(),
             omits_opens: false,
             caches_read_write: false,
+            prefers_parallel_writes: false,
         }
     }
 
@@ -135,6 +138,11 @@ impl Coherence {
         if let Some(kernel) = self.kernel.get() {
             kernel.invalidate_attributes(node);
         }
+    }
+
+    /// Whether descriptors with `O_DIRECT` write in parallel.
+    pub(crate) fn has_parallel_writes(&self) -> bool {
+        self.shared().is_some() && self.kernel.get().is_some_and(|kernel| kernel.protocol().has_parallel_writes())
     }
 
     /// Whether the running request comes from the daemon's own probe.

@@ -60,6 +60,9 @@ impl Coherence {
         let checked = async {
             self.fs.open(ino, flags, caller).await?;
             self.choose_caching(node, &mut opened, flags, false).await;
+            if let Some(cache) = self.shared().filter(|_| !opened.direct) {
+                cache.await_parallel_writes(node).await?;
+            }
             // Cached reads do not reach the daemon, so a read-only open updates atime. A writer may never read, so its
             // READs do that instead.
             let reads_cache = self.mode == CacheMode::Cached && !opened.direct && !flags.write;
@@ -139,11 +142,12 @@ impl Coherence {
         } else {
             ("this kernel's writeback cannot be ordered", "mount with -o single")
         };
+        let newer_path = if self.prefers_parallel_writes { " without direct_writes=parallel" } else { "" };
         if self.explained_causes.lock().insert(cause) {
             tracing::info!(
                 inode = node.0,
                 "mmap with MAP_SHARED would fail with ENODEV on this file because {cause}; if a program needs it, \
-                 {remedy} or use Linux 6.12 or later. This is logged once"
+                 {remedy} or use Linux 6.12 or later{newer_path}. This is logged once"
             );
         }
     }

@@ -89,6 +89,7 @@ fn handlers(plan: &MountPlan<'_>, volume: &MountedVolume, fs: FsId) -> Arc<Handl
     let mut handlers =
         Handlers::of_mount(Arc::clone(&volume.fs), volume.mode, cluster_node, plan.options.allows_idmap());
     handlers.coherence.caches_read_write = plan.options.term("rdwr") == Some("cached");
+    handlers.coherence.prefers_parallel_writes = plan.options.term("direct_writes") == Some("parallel");
     if plan.options.term("locks") == Some("local") {
         handlers.use_local_locks(plan.options.fs.read_only);
     }

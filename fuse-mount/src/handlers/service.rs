@@ -37,6 +37,14 @@ impl Service for Handlers {
         self.coherence.mode == CacheMode::Cached
     }
 
+    fn wants_direct_mappings(&self) -> bool {
+        !(self.coherence.prefers_parallel_writes && self.coherence.mode.is_shared())
+    }
+
+    fn has_parallel_writes(&self) -> bool {
+        self.coherence.has_parallel_writes()
+    }
+
     async fn opendir(&self, node: FuseNodeId) -> Option<u64> {
         self.coherence.open_directory(node).await
     }

@@ -138,6 +138,16 @@ pub struct FuseProtocol {
     pub orders_writeback: bool,
 }
 
+impl FuseProtocol {
+    /// Whether descriptors with `O_DIRECT` get `FOPEN_PARALLEL_DIRECT_WRITES`, which FUSE 7.38 has introduced.
+    ///
+    /// Where they can be mapped, mmap(2) would wait for such writes, uninterruptibly and with the address space locked.
+    /// A write may need that lock for its buffer, or wait for a thaw.
+    pub(crate) const fn has_parallel_writes(self) -> bool {
+        self.minor >= 38 && !self.maps_direct_opens
+    }
+}
+
 /// The longest jiffy. The kernel rounds a cache timeout up to its next tick.
 pub(crate) const TICK_MAX: Duration = Duration::from_millis(10);
 

@@ -47,6 +47,18 @@ pub trait Service: Send + Sync + 'static {
         false
     }
 
+    /// Whether to ask the kernel for mappings of direct opens. They rule out [`Service::has_parallel_writes`].
+    #[doc(hidden)]
+    fn wants_direct_mappings(&self) -> bool {
+        true
+    }
+
+    /// Whether the kernel may send the `O_DIRECT` writes of several threads to one file concurrently.
+    #[doc(hidden)]
+    fn has_parallel_writes(&self) -> bool {
+        false
+    }
+
     /// OPENDIR. If this returns a handle, the kernel caches the readdir results, and [`Service::released`] gets the
     /// handle later.
     fn opendir(&self, _node: FuseNodeId) -> impl Future<Output = Option<u64>> + Send {

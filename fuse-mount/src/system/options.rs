@@ -244,6 +244,7 @@ impl Options {
                 | "coherence"
                 | "locks"
                 | "rdwr"
+                | "direct_writes"
                 | "on_loss"
                 | "metrics"
                 | "metrics_token"
@@ -296,6 +297,10 @@ impl Options {
             ("rdwr", Some("auto" | "cached")) => {}
             ("rdwr", _) => {
                 return Err(MountError::BadValue { option: option.to_owned(), expected: "expected auto or cached" });
+            }
+            ("direct_writes", Some("auto" | "parallel")) => {}
+            ("direct_writes", _) => {
+                return Err(MountError::BadValue { option: option.to_owned(), expected: "expected auto or parallel" });
             }
             ("on_loss", Some("refuse" | "continue")) => {}
             ("on_loss", _) => {
@@ -458,7 +463,9 @@ fn canonical_value(name: &str, value: &str) -> Option<String> {
         },
         "fence" if value == "silence" => Some("lease".to_owned()),
         "fence" if value == "reservation" => Some("auto".to_owned()),
-        "quota" | "data" | "locks" | "rdwr" | "coherence" | "on_loss" => Some(value.to_ascii_lowercase()),
+        "quota" | "data" | "locks" | "rdwr" | "direct_writes" | "coherence" | "on_loss" => {
+            Some(value.to_ascii_lowercase())
+        }
         _ => None,
     }
 }

@@ -4,6 +4,7 @@
 use std::fs::{File, Permissions};
 use std::io::{self, Write};
 use std::os::unix::fs::{FileExt, OpenOptionsExt, PermissionsExt};
+use std::panic::AssertUnwindSafe;
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
@@ -64,6 +65,81 @@ fn asynchronous_writes_reach_the_disk_together() {
         disk.set_writes(Io::Works);
     });
     assert_complete(results, BLOCK);
+    drop(file);
+    nodes.end();
+}
+
+fn assert_threads_write_together(options: &str) {
+    let _watchdog = Watchdog::minutes("direct writes of threads", 2);
+    let Some(mut nodes) = Mounts::apart("direct-threads", 1) else { need::skip("needs lunfs") };
+    nodes.mounts.remove(0).umount();
+    nodes.mounts.push(nodes.mount_with(0, options));
+    let (file, disk) = (open_direct(&nodes.dir(0).join("file"), 0), nodes.hosts()[0].disk());
+    file.write_all_at(&vec![0; MIB], 0).unwrap();
+    file.sync_all().unwrap();
+    disk.set_writes(Io::Held);
+    std::thread::scope(|scope| {
+        for (index, file) in (0..8).zip(std::iter::repeat(&file)) {
+            scope.spawn(move || file.write_all_at(&[1; BLOCK], index << 16).unwrap());
+        }
+        until("all writes are in flight", WAIT_MAX, || disk.waiting_writes() >= 8);
+        disk.set_writes(Io::Works);
+    });
+    drop(file);
+    nodes.end();
+}
+
+#[test]
+fn direct_writes_of_threads_reach_the_disk_together_on_the_older_path() {
+    if need::running_linux() < (6, 2) {
+        need::skip("needs Linux 6.2 for parallel direct writes");
+    }
+    need::older_path();
+    assert_threads_write_together("rw");
+}
+
+#[test]
+fn direct_writes_of_threads_reach_the_disk_together_with_the_option() {
+    need::linux_at_least((6, 2), "parallel direct writes");
+    assert_threads_write_together("direct_writes=parallel");
+}
+
+/// From Linux 6.9, the kernel would make the open wait for the write, and ignore signals.
+#[test]
+fn a_cached_open_beside_a_blocked_parallel_write_can_be_killed() {
+    need::linux_at_least((6, 9), "the kernel's wait for parallel writes");
+    let _watchdog = Watchdog::minutes("open beside a direct write", 2);
+    let Some(mut nodes) = Mounts::new("direct-open", 1) else { return };
+    nodes.mounts.remove(0).umount();
+    nodes.mounts.push(nodes.mount_with(0, "direct_writes=parallel"));
+    let (dir, path) = (nodes.dir(0), nodes.dir(0).join("file"));
+    let file = open_direct(&path, 0);
+    file.write_all_at(&[0; 2 * BLOCK], 0).unwrap();
+    let lunfs = |command: &str| drop(run(need::lunfs(), [command.as_ref(), dir.as_os_str()]).ok());
+    let daemon = Daemon::at(&dir).unwrap();
+    let pending = || {
+        let activity = daemon.call_extended(ExtendedCommand::Activity).unwrap();
+        serde_json::from_value::<Activity>(activity).unwrap().requests_pending
+    };
+    lunfs("freeze");
+    std::thread::scope(|scope| {
+        scope.spawn(|| file.write_all_at(&[1; BLOCK], 0).unwrap());
+        let killed = std::panic::catch_unwind(AssertUnwindSafe(|| {
+            until("the write waits", WAIT_MAX, || pending() == 1);
+            assert_eq!(std::fs::read(&path).unwrap(), [0; 2 * BLOCK], "a backup does not wait");
+            let mut opener = Command::new("sh").args(["-c", r#"exec 3<>"$0""#]).arg(&path).spawn().unwrap();
+            // The requests of its path walk do not last for ten polls.
+            let mut polls = 0;
+            until("the open waits in the daemon", WAIT_MAX, || {
+                polls = if pending() == 2 { polls + 1 } else { 0 };
+                polls == 10
+            });
+            opener.kill().unwrap();
+            until("the process has ended", WAIT_MAX, || opener.try_wait().unwrap().is_some());
+        }));
+        lunfs("thaw");
+        killed.unwrap();
+    });
     drop(file);
     nodes.end();
 }

@@ -10,6 +10,9 @@
 //! Asynchronous direct writes look like other writes, but can overlap later updates. Those within `i_size` never change
 //! it. An extending one holds the inode lock, and the kernel applies its parts together after the last reply.
 //!
+//! Parallel writes overlap too. They begin within `i_size`, but raise it again if a report has lowered it meanwhile.
+//! They also invalidate the attributes, so only a read whose GETATTR the kernel discards could act on that size.
+//!
 //! Where the replies prove nothing, a *probe* (a system call by the daemon on its own mount) reads `i_size` or waits
 //! for the inode lock.
 
@@ -63,6 +66,8 @@ pub(crate) struct SizeState {
     sequence: u64,
     /// The largest size that a report has lowered since the file was last closed.
     shrunk_from: u64,
+    /// The largest end of a parallel write since then.
+    parallel_end: u64,
     /// Sizes that the kernel may still hold, or that the holder of the inode lock may have read. In ascending order.
     former: Vec<u64>,
 }
@@ -78,6 +83,7 @@ impl SizeState {
             updates: 0,
             sequence: 0,
             shrunk_from: 0,
+            parallel_end: 0,
             former: Vec::new(),
         }
     }
@@ -186,6 +192,11 @@ impl SizeState {
         self.apply_if(|update| matches!(update.effect, SizeEffect::AtLeast(_)));
         self.drop_former(self.version, self.size);
         self.shrunk_from = 0;
+        self.parallel_end = 0;
+    }
+
+    pub(crate) fn note_parallel_write(&mut self, end: u64) {
+        self.parallel_end = self.parallel_end.max(end);
     }
 
     /// Records that the inode lock was free at some time after update `id` began, which proves that it is applied.
@@ -213,7 +224,7 @@ impl SizeState {
     /// Records that a page cache read returns fewer bytes than requested, up to `end`. The kernel may lower `i_size` to
     /// that.
     pub(super) fn short_read(&mut self, end: u64) {
-        if end < self.size || self.pending_change().is_some() {
+        if end < self.size.max(self.parallel_end) || self.pending_change().is_some() {
             self.note_former(end);
             self.mark_uncertain();
         }

@@ -212,3 +212,18 @@ fn no_probe_is_due_for_a_recent_write() {
     state.reply(id, Some(SizeEffect::AtLeast(9)), now);
     assert_eq!([now, CONFIRM_AFTER, CONFIRM_AFTER].map(|now| state.take_overdue(now)), [None, Some(id), None]);
 }
+
+#[test]
+fn a_short_read_distrusts_a_size_that_a_parallel_write_can_have_raised() {
+    let (mut state, now) = (SizeState::new(200), CacheTime::ZERO);
+    for (thread, end) in [(7, 100), (8, 10)] {
+        state.note_parallel_write(end);
+        let id = state.begin(thread, thread.into(), SizeEffect::AtLeast(end));
+        state.reply(id, Some(SizeEffect::AtLeast(end)), now);
+    }
+    state.report(50);
+    state.confirm(state.version());
+    assert!(state.is_settled());
+    state.short_read(50);
+    assert!(!state.is_settled());
+}

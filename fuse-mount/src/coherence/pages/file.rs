@@ -1,5 +1,6 @@
 //! Tracks the pages that the kernel may have cached for one file, and its opens and READs. A state machine without I/O.
 
+use std::collections::BTreeSet;
 use std::ops::Range;
 
 use tokio::sync::oneshot;
@@ -72,6 +73,8 @@ pub(crate) struct CachedFile {
     /// The same for the ranges of `KernelCache::exclude`. A mapping could dirty a page with the former data, and its
     /// writeback would undo the write.
     pub(super) excluded: Vec<Range<u64>>,
+    /// The request IDs of the running parallel writes.
+    pub(super) parallel_writes: BTreeSet<u64>,
 }
 
 impl CachedFile {
@@ -83,11 +86,12 @@ impl CachedFile {
         self.opens > 0
     }
 
-    pub(crate) const fn is_idle(&self) -> bool {
+    pub(crate) fn is_idle(&self) -> bool {
         !self.has_pages()
             && self.reading.is_empty()
             && self.parked.is_empty()
             && self.withdrawn.is_empty()
+            && self.parallel_writes.is_empty()
             && self.zeroings.is_idle()
             && self.opens + self.writers + self.stale_tails + self.invalidations + self.invalidators + self.exposures
                 == 0

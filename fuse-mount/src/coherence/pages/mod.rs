@@ -13,9 +13,10 @@
 //!
 //! `state`, `file` and `zeroed_parts` hold the state, and `requests` has the entry points for READ and WRITE. `reading`
 //! admits READs, `invalidation` invalidates pages, and `freeze` does so for a freeze. `write_through`, `zeroing`,
-//! `zeroed_writes` and `destination` each guard against one kind of race.
+//! `zeroed_writes`, `destination` and `direct_writes` each guard against one kind of race.
 
 mod destination;
+mod direct_writes;
 mod file;
 mod freeze;
 mod invalidation;

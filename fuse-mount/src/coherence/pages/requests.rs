@@ -202,6 +202,8 @@ impl Coherence {
         let flags = WriteFlags { sync: flags.sync && !is_data_sync, ..flags };
         let cached = self.shared().filter(|_| requester::intent().is_write_through);
         let excluded = cached.is_none().then_some(if flags.append { ALL } else { offset..end });
+        let is_parallel = requester::intent().is_direct && self.has_parallel_writes();
+        let _parallel = self.shared().filter(|_| is_parallel).map(|cache| cache.begin_parallel_write(node, end));
         let mut guard = self.begin_overwrite(node, end, excluded).await;
         let written = match cached {
             Some(cache) if !mutant!(LoseWrittenPages) => {

@@ -26,7 +26,6 @@ const WANTED: u64 = init::ASYNC_READ
     | init::READDIRPLUS_AUTO
     | init::CACHE_SYMLINKS
     | init::MAX_PAGES
-    | init::DIRECT_IO_ALLOW_MMAP
     | init::EXPLICIT_INVAL_DATA
     | init::HANDLE_KILLPRIV_V2
     | init::EXT;
@@ -99,6 +98,7 @@ pub(super) fn optional(service: &impl Service) -> u64 {
     flags(service.has_locks(), LOCKS)
         | flags(service.allows_idmap(), init::ALLOW_IDMAP)
         | flags(service.caches_shared(), CACHES)
+        | flags(service.wants_direct_mappings(), init::DIRECT_IO_ALLOW_MMAP)
 }
 
 /// Performs the INIT handshake.
@@ -165,12 +165,9 @@ pub(super) fn waits_for_pages(minor: u32) -> bool {
 }
 
 fn wanted(options: &TransportOptions, optional: u64, minor: u32) -> u64 {
-    let maps = features::maps_direct_opens(minor);
-    let always = match options.shared {
-        true if maps => WANTED & !SINGLE_NODE_ONLY,
-        true => WANTED & !SINGLE_NODE_ONLY & !init::DIRECT_IO_ALLOW_MMAP,
-        false => WANTED,
-    };
+    let always = if options.shared { WANTED & !SINGLE_NODE_ONLY } else { WANTED };
+    let may_map = !options.shared || features::maps_direct_opens(minor);
+    let optional = if may_map { optional } else { optional & !init::DIRECT_IO_ALLOW_MMAP };
     always | if options.acl { ACLS } else { 0 } | optional
 }
 

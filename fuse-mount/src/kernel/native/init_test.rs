@@ -44,7 +44,8 @@ fn unsafe_capabilities_are_never_requested() {
 #[test]
 fn shared_mount_maps_direct_opens_only_from_fuse_7_41() {
     let shared = TransportOptions { shared: true, ..options() };
-    let maps = |options, minor| wanted(options, LOCKS, minor) & init::DIRECT_IO_ALLOW_MMAP != 0;
+    let maps = |options, minor| wanted(options, init::DIRECT_IO_ALLOW_MMAP, minor) & init::DIRECT_IO_ALLOW_MMAP != 0;
+    assert_eq!(wanted(&shared, LOCKS, 41) & init::DIRECT_IO_ALLOW_MMAP, 0, "the service does not want it");
     assert!(maps(&shared, 41) && !maps(&shared, 40) && maps(&options(), 40));
 }
 

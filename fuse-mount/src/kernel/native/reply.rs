@@ -135,8 +135,8 @@ impl FuseReply {
         });
     }
 
-    pub(super) fn opened(self, opened: Opened, needs_flush: bool) {
-        let mut reply = open_out(Opened { handle: self.open(None, opened.handle), ..opened });
+    pub(super) fn opened(self, opened: Opened, is_parallel: bool, needs_flush: bool) {
+        let mut reply = open_out(Opened { handle: self.open(None, opened.handle), ..opened }, is_parallel);
         reply.open_flags |= if needs_flush { 0 } else { open::NOFLUSH };
         self.value(&reply);
     }
@@ -148,10 +148,10 @@ impl FuseReply {
         self.value(&OpenOut { fh, open_flags, backing_id: 0 });
     }
 
-    pub(super) fn created(mut self, entry: &Entry, opened: Opened) {
+    pub(super) fn created(mut self, entry: &Entry, opened: Opened, is_parallel: bool) {
         let entry = self.bind(entry, None);
         let opened = Opened { handle: self.open(Some(entry.node), opened.handle), ..opened };
-        self.send(0, &[entry_out(&entry).as_bytes(), open_out(opened).as_bytes()]);
+        self.send(0, &[entry_out(&entry).as_bytes(), open_out(opened, is_parallel).as_bytes()]);
     }
 
     pub(super) fn written(self, size: u32) {
@@ -284,11 +284,11 @@ fn entry_out(entry: &Entry) -> EntryOut {
     }
 }
 
-fn open_out(opened: Opened) -> OpenOut {
+fn open_out(opened: Opened, is_parallel: bool) -> OpenOut {
     let flag = |set, flag| if set { flag } else { 0 };
-    // Never `FOPEN_PARALLEL_DIRECT_WRITES`: mmap(2) of any direct descriptor would wait for such writes,
-    // uninterruptibly and with the address space locked. A write may need that lock for its buffer, or wait for a thaw.
-    let open_flags = flag(opened.keep_cache, open::KEEP_CACHE) | flag(opened.direct, open::DIRECT_IO);
+    let open_flags = flag(opened.keep_cache, open::KEEP_CACHE)
+        | flag(opened.direct, open::DIRECT_IO)
+        | flag(opened.direct && is_parallel, open::PARALLEL_DIRECT_WRITES);
     OpenOut { fh: opened.handle, open_flags, backing_id: 0 }
 }
 

@@ -82,7 +82,7 @@ fn entry_and_attribute_replies_match_the_kernel_layout() {
     assert_eq!((error, bytes.len(), u64_at(&bytes, 0), u64_at(&bytes, 16)), (0, 128, 0, 10));
 
     let (_, bytes) =
-        capture_reply(|reply| reply.created(&some_entry(), Opened { keep_cache: true, ..Opened::default() }));
+        capture_reply(|reply| reply.created(&some_entry(), Opened { keep_cache: true, ..Opened::default() }, false));
     assert_eq!((bytes.len(), u32_at(&bytes, 136)), (144, 2));
 }
 

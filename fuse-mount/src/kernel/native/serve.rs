@@ -366,6 +366,7 @@ async fn call_service<S: Service>(
     reply: FuseReply,
 ) {
     let &RequestHeader { node, caller, .. } = header;
+    let is_parallel = || requester::intent().is_direct && service.has_parallel_writes();
     match request {
         FuseRequest::Lookup { name } => reply.result(service.lookup(node, &name).await, |reply, found| match found {
             LookupResult::Entry(entry) => reply.entry(&entry),
@@ -389,11 +390,11 @@ async fn call_service<S: Service>(
             let exclusive = linux::is_exclusive(flags);
             let flags = linux::open_flags(flags);
             let created = service.create(node, &name, mode, exclusive, flags, header.creator(umask)).await;
-            reply.result(created, |reply, (entry, opened)| reply.created(&entry, opened));
+            reply.result(created, |reply, (entry, opened)| reply.created(&entry, opened, is_parallel()));
         }
         FuseRequest::Tmpfile { mode, umask, flags, .. } => {
             let created = service.tmpfile(node, mode, linux::open_flags(flags), header.creator(umask)).await;
-            reply.result(created, |reply, (entry, opened)| reply.created(&entry, opened));
+            reply.result(created, |reply, (entry, opened)| reply.created(&entry, opened, is_parallel()));
         }
         FuseRequest::Unlink { name } => reply.empty(service.unlink(node, &name).await),
         FuseRequest::Rmdir { name } => reply.empty(service.rmdir(node, &name).await),
@@ -412,7 +413,9 @@ async fn call_service<S: Service>(
             let flags = linux::open_flags(flags);
             // FLUSH releases file locks and reports lost writes.
             let needs_flush = flags.write || service.has_locks() || !reply.is_tracked();
-            reply.result(service.open(node, flags, caller).await, |reply, opened| reply.opened(opened, needs_flush));
+            reply.result(service.open(node, flags, caller).await, |reply, opened| {
+                reply.opened(opened, is_parallel(), needs_flush)
+            });
         }
         FuseRequest::Opendir { .. } => reply.opened_directory(service.opendir(node).await),
         FuseRequest::Read { offset_bytes, len_bytes, owner, .. } => {
