@@ -442,7 +442,7 @@ impl Fs {
                 self.begin_change([(parent, Part::Entry(name)), (new_parent, Part::Entry(new_name))]).await?;
             let from = EntryLocation { dir: parent, name };
             let to = EntryLocation { dir: new_parent, name: new_name };
-            if let Some(shipped) = self.try_shipping(new_parent, || self.ship_rename(from, to, mode, caller)).await {
+            if let Some(shipped) = self.try_shipping(parent, || self.ship_rename(from, to, mode, caller)).await {
                 return self.checked(shipped).await;
             }
             let result = self.with_space_retry(|| ops::rename::rename(&self.volume, from, to, mode, caller)).await;

@@ -61,7 +61,7 @@ pub(crate) enum Access {
     },
 }
 
-#[derive(Debug, Default)]
+#[derive(Debug, Default, Clone)]
 struct Route {
     /// Zero for a file that a shipped create has made.
     light_turns: u32,
@@ -206,6 +206,19 @@ impl Routes {
             ..Route::default()
         };
         self.0.lock().routes.insert(ino, route);
+    }
+
+    /// Gives the `target` directory of a rename the route of its `source`, unless the node has changed it recently.
+    /// Programs rename from one temporary directory into many others, none of which is contended.
+    pub(crate) fn follow(&self, target: InodeNo, source: InodeNo, now: Duration) {
+        let routes = &mut self.0.lock().routes;
+        let is_recent = |route: &Route| now.saturating_sub(route.changed_at) < CHANGE_INTERVAL_MAX;
+        let shipped = routes.get(source).filter(|route| route.check(Access::Change { thread: None }, now).is_ok());
+        if let Some(route) = shipped.cloned()
+            && !routes.get(target).is_some_and(is_recent)
+        {
+            routes.insert(target, route);
+        }
     }
 
     /// Whether the node may ship operations on `ino`, now or after its current turn.

@@ -126,7 +126,18 @@ pub async fn stat(volume: &Volume, ino: InodeNo) -> Result<InodeStat, FsError> {
 /// As `stat`, for a lookup. In an open with `O_CREAT`, the kernel holds the directory's lock meanwhile. A file's glock
 /// is therefore left to the next request, so that the glocks of a directory's files move between nodes concurrently.
 pub(crate) async fn stat_entry(volume: &Volume, link: Link) -> Result<InodeStat, FsError> {
+    // The kernel may have evicted a directory whose operations this node ships. A glimpse needs its iopen glock again.
+    let is_served = link.kind == FileKind::Directory && volume.glocks.routes.server(link.ino).is_some();
+    if is_served && !volume.glocks.has(Name::inode(link.ino), Mode::Shared) {
+        pin(volume, link.ino).await?;
+    }
     stat_with(volume, link.ino, link.kind == FileKind::Regular).await
+}
+
+/// Takes the iopen glock of an inode that has a reference.
+pub(crate) async fn pin(volume: &Volume, ino: InodeNo) -> Result<(), FsError> {
+    volume.refs.mark_iopen(ino);
+    volume.glocks.lock(Name::iopen(ino), Mode::Shared).await.map(drop)
 }
 
 async fn stat_with(volume: &Volume, ino: InodeNo, always_glimpses: bool) -> Result<InodeStat, FsError> {

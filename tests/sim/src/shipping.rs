@@ -15,6 +15,7 @@ use crate::contention::{Node, require};
 use crate::executor::{MS, Micros, SECOND};
 use crate::faults::{Fault, inject};
 use crate::simulation::{Fencing, Plan, Scenario, Simulation};
+use crate::volume::DIRECTORIES;
 
 type Verdict = Result<(), &'static str>;
 
@@ -317,6 +318,34 @@ pub fn open_for_each_append() -> Option<String> {
         let flag = InodeFlags::IMMUTABLE;
         pair.server.fs.set_flags(file, flag, flag, ROOT, Capabilities::ALL).await.unwrap();
         require(open().await.is_err(), "an open ignores a flag")
+    })
+}
+
+/// The requester's kernel evicts the directory, and then looks it up again.
+#[must_use]
+pub fn lookup_of_an_evicted_directory() -> Option<String> {
+    play(Fencing::Reservation, async |pair| {
+        let (fs, dir) = (&pair.requester.fs, pair.dir());
+        let (created, is_shipped) = pair.try_shipping(pair.create(b"new", ROOT)).await;
+        require(created.is_ok() && is_shipped, "nothing is shipped")?;
+        fs.forget(dir, u64::MAX);
+        pair.sim.sleep(20 * MS).await;
+        let found = fs.lookup(fs.root(), DIRECTORIES[0]).await;
+        require(found.is_ok_and(|it| it.ino == dir) && !fs.holds_glock(dir), "a lookup takes the server's glock")
+    })
+}
+
+/// The requester renames a file from the shared directory into one that nodes have not contended for.
+#[must_use]
+pub fn rename_into_a_quiet_directory() -> Option<String> {
+    play(Fencing::Reservation, async |pair| {
+        let (fs, quiet) = (&pair.requester.fs, pair.requester.directories[1]);
+        let file = pair.server.create(b"old").await;
+        require(fs.lookup(quiet, b"new").await.is_err(), "the target exists")?;
+        let rename = fs.rename(pair.dir(), b"old", quiet, b"new", RenameMode::Replace, ROOT);
+        let (renamed, is_shipped) = pair.try_shipping(rename).await;
+        require(renamed.is_ok() && is_shipped && !fs.holds_glock(pair.dir()), "the rename takes the server's glock")?;
+        require(fs.lookup(quiet, b"new").await.is_ok_and(|it| it.ino == file), "the requester misses the new name")
     })
 }
 

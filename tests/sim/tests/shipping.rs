@@ -5,7 +5,7 @@ use test_kit::witnesses::{Detector, seed_of};
 
 type Script = fn() -> Option<String>;
 
-const SCRIPTS: [(&str, Script); 14] = [
+const SCRIPTS: [(&str, Script); 16] = [
     ("crash after a lookup", shipping::crash_after_a_lookup),
     ("crash after an append was seen", || shipping::crash_after_a_change_was_seen(false)),
     ("crash after a name was seen", || shipping::crash_after_a_change_was_seen(true)),
@@ -20,6 +20,8 @@ const SCRIPTS: [(&str, Script); 14] = [
     ("change after its requester", shipping::change_after_its_requester),
     ("kill a waiting process", shipping::kill_a_waiting_process),
     ("rules of local calls", shipping::rules_of_local_calls),
+    ("lookup of an evicted directory", shipping::lookup_of_an_evicted_directory),
+    ("rename into a quiet directory", shipping::rename_into_a_quiet_directory),
 ];
 
 /// The three changes take about 10 ms.

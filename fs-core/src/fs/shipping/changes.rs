@@ -7,6 +7,7 @@ use crate::error::FsError;
 use crate::fs::Fs;
 use crate::glock::service::{Mode, Name};
 use crate::interrupt::set_uninterruptible;
+use crate::ops::glimpse;
 use crate::ops::handle::{self, Orphan};
 use crate::ops::rename::EntryLocation;
 use crate::types::{Attr, Caller, InodeNo, RenameMode, WriteFlags};
@@ -62,7 +63,7 @@ impl Fs {
     async fn open_created(&self, (dir, name): (InodeNo, &[u8]), ino: InodeNo, formal: u64) -> Result<Attr, FsError> {
         {
             let _held = self.volume.refs.hold(ino);
-            self.pin(ino).await?;
+            glimpse::pin(&self.volume, ino).await?;
             match self.ship_lookup(dir, name).await {
                 Ok(Some(attr)) if (attr.ino, attr.generation) == (ino, formal) => return Ok(attr),
                 Ok(Some(other)) => self.forget(other.ino, 1),

@@ -118,7 +118,7 @@ impl Fs {
                 return Ok(Some(found.attr));
             }
             let own_stat = if stat.is_some() && !glocks.has(Name::inode(link.ino), Mode::Shared) {
-                self.pin(link.ino).await?;
+                glimpse::pin(volume, link.ino).await?;
                 None
             } else {
                 // A peer may have freed the inode, and then the block holds anything.
@@ -130,12 +130,6 @@ impl Fs {
             previous = Some((link, held, own_stat));
         }
         Ok(None)
-    }
-
-    /// Takes the iopen glock of an inode that has a reference.
-    pub(super) async fn pin(&self, ino: InodeNo) -> Result<(), FsError> {
-        self.volume.refs.mark_iopen(ino);
-        self.volume.glocks.lock(Name::iopen(ino), Mode::Shared).await.map(drop)
     }
 
     /// Whether the node has held the iopen glock of `ino` since `began`. It then keeps it while `ino` has a reference.

@@ -165,6 +165,9 @@ impl Fs {
         if volume.check_writable().is_err() || volume.is_frozen() {
             return not_shipped(ino, &change, "the volume is not writable");
         }
+        if let Change::Rename { from, .. } = change {
+            volume.glocks.routes.follow(ino, from, volume.glocks.contention().now());
+        }
         // A node that holds one directory of a rename ships it too. Otherwise two nodes could keep taking the other
         // directory from each other.
         let thread = self.calling_thread();
