@@ -33,7 +33,6 @@ use crate::inode::refs::Refs;
 use crate::journal::entries::EntryHash;
 use crate::journal::log::Journal;
 use crate::journal::owner::{Owner, OwnerKind};
-use crate::patterns::PrefetchJob;
 use crate::quota::state::{QUOTAS_WITH_TIMEOUT, Quotas};
 use crate::stats::Stats;
 use crate::types::options::{MountOptions, Synchronous};
@@ -193,14 +192,10 @@ impl Volume {
         Ok((guard, dinode))
     }
 
-    /// Informs lock prefetch that an operation is about to lock `ino` exclusively.
+    /// Informs statahead that an operation is about to lock `ino` exclusively.
     pub fn note_change(&self, ino: InodeNo) {
         if self.glocks.is_shared() && !self.glocks.has(Name::inode(ino), Mode::Exclusive) {
             self.walks.change(ino);
-            let next = self.disk.patterns.listings.lock().change(ino, self.env.monotonic());
-            if !next.is_empty() {
-                self.disk.patterns.submit(PrefetchJob::Upgrade(next));
-            }
         }
     }
 

@@ -124,6 +124,11 @@ impl Refs {
         RefGuard { refs: self, ino }
     }
 
+    /// As [`Refs::hold`], if `ino` has a reference already. Its block is then known to be a dinode.
+    pub(crate) fn hold_if_referenced(&self, ino: InodeNo) -> Option<RefGuard<'_>> {
+        self.change(ino, |held| held.count += 1).then(|| self.adopt(ino))
+    }
+
     /// Wraps an existing reference in a guard that drops it.
     pub const fn adopt(&self, ino: InodeNo) -> RefGuard<'_> {
         RefGuard { refs: self, ino }
@@ -234,6 +239,15 @@ impl Refs {
         self.inner.lock().held.get(&ino).is_some_and(|held| held.has_aliases)
     }
 
+    /// The directories through which this node last reached `ino`, the outermost first.
+    pub(crate) fn ancestors(&self, ino: InodeNo) -> Vec<InodeNo> {
+        let inner = self.inner.lock();
+        let parent = |ino: &InodeNo| Some(inner.held.get(ino)?.entry.as_ref()?.0);
+        let mut found = Vec::from_iter(std::iter::successors(parent(&ino), parent).take(PATH_DEPTH_MAX));
+        found.reverse();
+        found
+    }
+
     /// A function that builds a path from the recorded entries. `...` stands for unknown ancestors.
     pub(crate) fn paths(&self, root: InodeNo) -> impl Fn(InodeNo) -> Option<Vec<u8>> + Send + Sync + use<> {
         let inner = Arc::clone(&self.inner);
@@ -316,8 +330,7 @@ impl Refs {
     /// Takes the files recorded by [`Refs::note_truncating`] that are still referenced, each with a further reference.
     pub(crate) fn take_truncating(&self) -> Vec<(InodeNo, u64, RefGuard<'_>)> {
         let noted = std::mem::take(&mut self.inner.lock().truncating).into_iter();
-        let known = noted.filter(|(ino, _)| self.change(*ino, |held| held.count += 1));
-        known.map(|(ino, blocks)| (ino, blocks, self.adopt(ino))).collect()
+        noted.filter_map(|(ino, blocks)| Some((ino, blocks, self.hold_if_referenced(ino)?))).collect()
     }
 
     /// How many inodes wait to be freed.

@@ -13,6 +13,7 @@ use crate::glock::service::Mode;
 use crate::inode::{beyond_eof, truncate};
 use crate::ops::space_retry::SpaceRetry;
 use crate::ops::{acls, glimpse};
+use crate::prefetch::tree;
 use crate::stage::Stage;
 use crate::types::{Attr, Caller, FileKind, InodeNo, NewTime, OpenFlags, Ownership, SetAttr, Timestamp};
 use crate::volume::Volume;
@@ -171,7 +172,7 @@ pub async fn setattr(volume: &Volume, ino: InodeNo, change: &SetAttr, caller: Ca
     volume.check_writable()?;
     let (mut guard, mut dinode) = match change.size_bytes {
         Some(_) => truncate::lock_finished(volume, ino).await?,
-        None => volume.lock_inode(ino, Mode::Exclusive).await?,
+        None => tree::lock_for_change(volume, ino).await?,
     };
     if requires_owner(change, &dinode) {
         let sets_gid = change.permissions.is_some_and(|permissions| permissions & 0o2000 != 0);

@@ -14,6 +14,7 @@ use crate::interrupt::with_lock_timeout;
 use crate::ops::acls;
 use crate::ops::attrs::{check_changeable, check_not_immutable};
 use crate::ops::lookup::{CHILD_LOCK_TIMEOUT, check_directory, find, follow_entry};
+use crate::prefetch::tree;
 use crate::quota::directory;
 use crate::stage::Stage;
 use crate::types::options::NewOwner;
@@ -403,6 +404,7 @@ pub async fn link(
         return Err(FsError::NotPermitted("directories cannot have hard links"));
     }
     let (_dir_guard, mut dir) = lock_for_new_entry(volume, parent, name).await?;
+    tree::on_link(volume, ino);
     let (_guard, mut inode) = volume.lock_inode(ino, Mode::Exclusive).await?;
     let is_first_link = inode.nlink == 0;
     if is_first_link && !volume.refs.is_linkable(ino) {

@@ -10,6 +10,7 @@ use crate::glock::service::Mode;
 use crate::ops::attrs::{check_changeable, check_sticky};
 use crate::ops::child::Below;
 use crate::ops::lookup::{check_directory, check_target, find};
+use crate::prefetch::tree;
 use crate::stage::Stage;
 use crate::types::{FileKind, InodeNo, Ownership};
 use crate::volume::{Volume, one_link_less, touch};
@@ -60,6 +61,7 @@ async fn attempt(
         (false, true) => return Err(FsError::IsDirectory),
         _ => {}
     }
+    tree::on_removal(volume, &link);
     let Some((_guard, mut inode)) = below.lock(volume, parent, &link).await? else { return Ok(false) };
     check_target(&link, &inode)?;
     check_changeable(&dir)?;

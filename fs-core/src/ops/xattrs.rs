@@ -12,7 +12,7 @@ use crate::format::xattr::{FORMAT_WITH_TRUSTED, NAME_BYTES_MAX, Namespace, VALUE
 use crate::glock::service::Mode;
 use crate::ops::acls;
 use crate::ops::attrs::{check_changeable, check_owner};
-use crate::prefetch::xattrs as prefetch;
+use crate::prefetch::{tree, xattrs as prefetch};
 use crate::stage::Stage;
 use crate::types::{Caller, FileKind, InodeNo, SetXattr, XattrMode};
 use crate::volume::Volume;
@@ -122,7 +122,7 @@ pub async fn setxattr(
     if value.len() > VALUE_BYTES_MAX {
         return Err(FsError::ListTooLong("the attribute value exceeds 64 KiB"));
     }
-    let (_guard, mut dinode) = volume.lock_inode(ino, Mode::Exclusive).await?;
+    let (_guard, mut dinode) = tree::lock_for_change(volume, ino).await?;
     check_kind(&dinode, name.namespace)?;
     check_changeable(&dinode)?;
     prefetch::on_records_read(volume, &dinode).await;
@@ -156,7 +156,7 @@ pub async fn setxattr(
 pub async fn removexattr(volume: &Volume, ino: InodeNo, name: &[u8]) -> Result<(), FsError> {
     volume.check_writable()?;
     let name = resolve(volume, name)?;
-    let (_guard, mut dinode) = volume.lock_inode(ino, Mode::Exclusive).await?;
+    let (_guard, mut dinode) = tree::lock_for_change(volume, ino).await?;
     check_kind(&dinode, name.namespace)?;
     check_changeable(&dinode)?;
     prefetch::on_records_read(volume, &dinode).await;

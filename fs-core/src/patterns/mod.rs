@@ -3,13 +3,14 @@
 
 pub(crate) mod readdir_scans;
 pub(crate) mod streams;
+pub(crate) mod tree_walks;
 pub(crate) mod xattr_scans;
 
 use std::ops::Range;
-use std::sync::OnceLock;
+use std::sync::{Arc, OnceLock};
 
 use parking_lot::Mutex;
-use tokio::sync::mpsc;
+use tokio::sync::{OwnedMutexGuard, mpsc};
 
 use crate::grant_seq::GrantSeq;
 use crate::types::InodeNo;
@@ -18,6 +19,7 @@ use crate::types::InodeNo;
 pub(crate) struct Patterns {
     pub(crate) streams: Mutex<streams::ReadStreams>,
     pub(crate) listings: Mutex<readdir_scans::Listings>,
+    pub(crate) trees: Mutex<tree_walks::TreeWalks>,
     pub(crate) xattrs: Mutex<xattr_scans::XattrScans>,
     /// Set once the background task runs.
     pub(crate) jobs: OnceLock<mpsc::Sender<PrefetchJob>>,
@@ -36,8 +38,8 @@ impl Patterns {
 pub(crate) enum PrefetchJob {
     /// Prefetches blocks of an inode. It is skipped unless the node has kept the inode's glock since `grant`.
     Read { ino: InodeNo, grant: GrantSeq, target: PrefetchTarget },
-    /// Converts shared glocks to exclusive ones.
-    Upgrade(Vec<InodeNo>),
+    /// Prefetches the glocks of a tree that a thread is changing.
+    Tree { walk: Arc<tree_walks::TreeWalk>, _prefetching: OwnedMutexGuard<()> },
 }
 
 pub(crate) enum PrefetchTarget {

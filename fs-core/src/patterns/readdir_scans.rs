@@ -15,8 +15,6 @@ const SUBDIRECTORIES_MAX: usize = 1024;
 const LEAD_MAX: usize = 16;
 /// This many descents into listed subdirectories indicate a tree scan.
 const DESCENTS_MIN: u32 = 3;
-/// This many changes in a streak indicate a scan that changes its files.
-const CHANGES_MIN: u64 = 4;
 const STREAK_GAP_MAX: Duration = Duration::from_millis(100);
 
 /// A set of inodes, grouped into neighbourhoods by address. Once it is full, it evicts neighbourhoods at random.
@@ -102,11 +100,10 @@ pub(crate) struct Listings {
     /// Listed inodes whose dinodes, and listed files whose data, have not been prefetched.
     pub(crate) inodes: Neighbourhoods,
     pub(crate) files: Neighbourhoods,
-    /// Listed inodes whose glocks lock prefetch has not converted to exclusive.
-    pub(crate) upgrades: Neighbourhoods,
-    /// The lookups that have found one of `inodes`, and the changes that have found one of `upgrades`.
+    /// All listed inodes.
+    pub(crate) all: Neighbourhoods,
+    /// The lookups that have found one of `inodes`.
     pub(crate) lookups: Streak,
-    changes: Streak,
     /// The directory and the range of cookies whose entries were last prefetched.
     pub(crate) prefetched_cookies: Option<(InodeNo, std::ops::Range<u64>)>,
     /// Listed subdirectories, in the order of a depth-first scan.
@@ -120,12 +117,6 @@ fn remove(queue: &mut VecDeque<InodeNo>, ino: InodeNo) -> bool {
 }
 
 impl Listings {
-    /// Records that a change of `ino` needs an upgrade of its glock. Returns the inodes that a scan will change too.
-    pub(crate) fn change(&mut self, ino: InodeNo, now: Duration) -> Vec<InodeNo> {
-        let is_scan = self.upgrades.contains(ino) && self.changes.extend(now) >= CHANGES_MIN;
-        if is_scan { self.upgrades.take_around(ino) } else { Vec::new() }
-    }
-
     /// Records the start of a listing of `dir`, and returns the directories that a tree scan will list next.
     pub(crate) fn descend(&mut self, dir: InodeNo, is_cached: bool, children: &[InodeNo]) -> Vec<InodeNo> {
         let is_prefetched = remove(&mut self.prefetched, dir);

@@ -1,10 +1,11 @@
 //! Reads ahead of sequential readers and of directory scans. It only try-locks glocks, so it takes none from a peer.
 //!
-//! Two other mechanisms request glocks early, and do wait for peers: statahead in `ops`, and the prefetch for creates
-//! in `peers/demote.rs`.
+//! Three mechanisms request glocks early, and do wait for peers: `tree`, statahead in `ops`, and the prefetch for
+//! creates in `peers/demote.rs`.
 
 pub(crate) mod data;
 pub(crate) mod scan;
+pub(crate) mod tree;
 pub(crate) mod xattrs;
 
 use futures_util::{StreamExt, stream};
@@ -35,7 +36,7 @@ fn submit(volume: &Volume, ino: InodeNo, target: PrefetchTarget) {
 async fn run(volume: &Volume, job: PrefetchJob) {
     match job {
         PrefetchJob::Read { ino, grant: grant_seq, target } => drop(read(volume, ino, grant_seq, target).await),
-        PrefetchJob::Upgrade(inodes) => scan::upgrade(volume, inodes).await,
+        PrefetchJob::Tree { walk, _prefetching } => Box::pin(tree::run(volume, &walk)).await,
     }
 }
 

@@ -60,13 +60,6 @@ async fn try_lock_and_read(volume: &Volume, inodes: &[InodeNo]) {
     read_dinodes(volume, inodes).await;
 }
 
-/// Converts the shared glocks of `inodes` to exclusive, unless a peer holds them.
-pub(super) async fn upgrade(volume: &Volume, inodes: Vec<InodeNo>) {
-    let try_lock = async |ino| drop(volume.glocks.lock_for_node_at_once(Name::inode(ino)).await);
-    let locks = join_all(inodes.into_iter().filter(|ino| is_granted(volume, *ino)).map(try_lock));
-    with_lock_timeout(&volume.env, TRY_LOCK_TIMEOUT, locks.map(Ok)).await.ok();
-}
-
 /// As [`fetch_neighbourhoods`], for a lookup of `ino`. The longer a series of lookups lasts, the more following
 /// neighbourhoods it fetches too.
 pub(crate) async fn on_lookup(volume: &Volume, ino: InodeNo) -> bool {
@@ -130,7 +123,7 @@ pub(crate) async fn list(
     for entry in entries.iter().filter(|entry| !entry.is_special()) {
         xattrs.insert(entry.ino);
         listings.inodes.insert(entry.ino);
-        listings.upgrades.insert(entry.ino);
+        listings.all.insert(entry.ino);
         if entry.kind == FileKind::Regular {
             listings.files.insert(entry.ino);
         }

@@ -25,6 +25,7 @@ pub mod regressions;
 pub mod shipping;
 mod simulation;
 mod streams;
+pub mod trees;
 mod volume;
 mod workload;
 

@@ -1,6 +1,7 @@
 //! The flushes and glock transfers per operation of nodes that contend, on a fast disk and on one with a latency of
 //! 1 ms.
 
+use lunfs_sim::trees::{self, Walk};
 use lunfs_sim::{Workload, contend, flush_deferred_writes, open_beside_a_writer};
 
 fn assert_flushes(workload: Workload, flushes_max: f64) {
@@ -141,4 +142,21 @@ fn nodes_with_pauses_ship_their_changes_instead_of_moving_glocks() {
         let operations: u64 = outcome.operations.iter().sum();
         assert!(outcome.transfers * 20 < operations && operations > 480, "{workload:?}: {outcome:?}");
     }
+}
+
+/// The peer's own tree lies beside the changed one, and must keep its glocks.
+#[test]
+fn changing_a_tree_that_the_peer_has_read_takes_at_most_twice_as_long() {
+    for walk in [Walk::Remove, Walk::Chown, Walk::Link] {
+        let [alone, shared] = [false, true].map(|is_read_by_peer| trees::cost(walk, is_read_by_peer));
+        println!("{walk:?}: {alone:?}, {shared:?}");
+        assert!(shared.time <= 2 * alone.time, "{walk:?}: {alone:?}, {shared:?}");
+        assert!(shared.demotions < trees::INODES + 10, "{walk:?}: {shared:?}");
+    }
+}
+
+#[test]
+fn changing_15_files_of_a_tree_leaves_most_glocks_with_the_peer() {
+    let cost = trees::cost(Walk::Sparse, true);
+    assert!((15..=4 * 15).contains(&cost.demotions), "{cost:?}");
 }

@@ -1,0 +1,141 @@
+//! Measures a node that changes a tree of small directories, which its peer may have read.
+
+use std::sync::Arc;
+
+use fs_core::fs::Fs;
+use fs_core::types::{Caller, DirEntry, FileKind, InodeNo, SetAttr};
+use parking_lot::Mutex;
+
+use super::contention::Node;
+use super::executor::{MS, Micros, SECOND};
+use super::simulation::Simulation;
+
+const DIRECTORIES: usize = 750;
+const FILES_PER_DIRECTORY: usize = 2;
+/// The inodes below the top of a tree.
+pub const INODES: u64 = (DIRECTORIES * (1 + FILES_PER_DIRECTORY)) as u64;
+/// The time that the program and the kernel take for each call.
+const CALL_TIME: Micros = 50;
+const CALLER: Caller = Caller { uid: 0, gid: 0, umask: 0 };
+
+/// The program that goes through the tree.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Walk {
+    /// `rm -r`, in readdir order.
+    Remove,
+    /// `chown -R`, which changes a directory after its entries.
+    Chown,
+    /// `cp -al`, which sorts the entries by inode number.
+    Link,
+    /// It changes the first file of every 50th directory.
+    Sparse,
+}
+
+/// The cost of a walk.
+#[derive(Debug, Clone, Copy, Default)]
+#[non_exhaustive]
+pub struct WalkCost {
+    /// In microseconds.
+    pub time: Micros,
+    /// The demote requests that the peer has received.
+    pub demotions: u64,
+}
+
+async fn list(fs: &Fs, dir: InodeNo) -> Vec<DirEntry> {
+    let mut entries = Vec::new();
+    let mut add = |entry: &DirEntry, _: &_| {
+        entries.extend((!entry.is_special()).then(|| entry.clone()));
+        true
+    };
+    fs.readdirplus(dir, 0, &mut add).await.unwrap();
+    entries
+}
+
+async fn make_tree(fs: &Fs, parent: InodeNo, name: &[u8]) -> InodeNo {
+    let top = fs.mkdir(parent, name, 0o755, CALLER).await.unwrap().ino;
+    for number in 0..DIRECTORIES {
+        let dir = fs.mkdir(top, number.to_string().as_bytes(), 0o755, CALLER).await.unwrap().ino;
+        for number in 0..FILES_PER_DIRECTORY {
+            fs.mknod(dir, number.to_string().as_bytes(), 0o100_644, (0, 0), CALLER).await.unwrap();
+        }
+    }
+    top
+}
+
+async fn read_tree(fs: &Fs, parent: InodeNo, name: &[u8]) {
+    for dir in list(fs, fs.lookup(parent, name).await.unwrap().ino).await {
+        list(fs, dir.ino).await;
+    }
+}
+
+async fn change_tree(sim: &Simulation, node: &Node, top: InodeNo, walk: Walk) {
+    let (fs, chown) = (&node.fs, SetAttr { uid: Some(7), ..SetAttr::default() });
+    let mut directories = list(fs, top).await;
+    if walk == Walk::Link {
+        directories.sort_by_key(|entry| entry.ino);
+    }
+    for (number, dir) in directories.iter().enumerate() {
+        assert_eq!(dir.kind, FileKind::Directory);
+        sim.sleep(CALL_TIME).await;
+        for (index, file) in list(fs, dir.ino).await.iter().enumerate() {
+            sim.sleep(CALL_TIME).await;
+            match walk {
+                Walk::Remove => fs.unlink(dir.ino, &file.name).await.unwrap(),
+                Walk::Link => {
+                    let name = file.ino.to_string().into_bytes();
+                    fs.link(file.ino, node.directories[1], &name, CALLER).await.unwrap();
+                }
+                Walk::Sparse if index > 0 || number % 50 > 0 => {}
+                Walk::Chown | Walk::Sparse => _ = fs.setattr(file.ino, &chown, CALLER).await.unwrap(),
+            }
+        }
+        match walk {
+            Walk::Remove => fs.rmdir(top, &dir.name).await.unwrap(),
+            Walk::Chown => _ = fs.setattr(dir.ino, &chown, CALLER).await.unwrap(),
+            Walk::Link | Walk::Sparse => {}
+        }
+    }
+    let parent = node.directories[0];
+    match walk {
+        Walk::Remove => fs.rmdir(parent, b"changed").await.unwrap(),
+        Walk::Chown => _ = fs.setattr(top, &chown, CALLER).await.unwrap(),
+        Walk::Link | Walk::Sparse => {}
+    }
+}
+
+async fn measure(sim: &Arc<Simulation>, walk: Walk, is_read_by_peer: bool) -> WalkCost {
+    let (own, peer) = (Node::mount(sim, 0).await, Node::mount(sim, 1).await);
+    let parent = own.directories[0];
+    let top = make_tree(&own.fs, parent, b"changed").await;
+    // The walk must leave this one to the peer, although it has been listed too.
+    make_tree(&own.fs, parent, b"live").await;
+    list(&own.fs, parent).await;
+    if is_read_by_peer {
+        read_tree(&peer.fs, parent, b"changed").await;
+        read_tree(&peer.fs, parent, b"live").await;
+    }
+    own.fs.sync().await.unwrap();
+    sim.sleep(2 * SECOND).await;
+    let demotions = || peer.fs.stats().locks.demote_requests;
+    let (began, before) = (sim.now(), demotions());
+    change_tree(sim, &own, top, walk).await;
+    let time = sim.now() - began;
+    sim.sleep(2 * SECOND).await;
+    WalkCost { time, demotions: demotions() - before }
+}
+
+/// Runs `walk` on a disk with a latency of 1 ms.
+#[must_use]
+pub fn cost(walk: Walk, is_read_by_peer: bool) -> WalkCost {
+    let (sim, cost) = (Simulation::calm(MS), Arc::new(Mutex::new(WalkCost::default())));
+    let (inner, result) = (Arc::clone(&sim), Arc::clone(&cost));
+    sim.spawn(async move {
+        *result.lock() = measure(&inner, walk, is_read_by_peer).await;
+        inner.finish();
+    });
+    sim.executor.run(|| sim.is_over()).unwrap();
+    assert_eq!(sim.violation(), None);
+    sim.dismantle();
+    *cost.lock()
+}
