@@ -17,6 +17,9 @@ type Value = [u32; NAMES];
 const UNKNOWN: u32 = u32::MAX;
 /// Bounds the search, which is exponential in the number of concurrent operations.
 const STATES_MAX: usize = 1_000_000;
+/// After a wrong choice, the search tries each subset of the operations that never returned. If that exhausts it, it is
+/// repeated with at most this many of them taking effect. An order that it finds is valid without the limit too.
+const UNRETURNED_LIMITS: [usize; 2] = [0, 3];
 
 /// An operation together with its result.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -174,6 +177,8 @@ struct Search<'a> {
     /// For each process, a change that has returned before this is durable at its failure. That spares many states.
     durable_before: BTreeMap<Pid, u64>,
     is_done: Vec<bool>,
+    /// How many more operations that never returned may take effect.
+    unreturned_left: usize,
     seen: HashSet<(Vec<bool>, State)>,
     /// The latest operation that no order could place.
     furthest: usize,
@@ -204,12 +209,23 @@ fn find_order(operations: &[Operation], loses_after: &BTreeMap<Pid, u64>) -> Res
         (pid, operations.iter().filter(syncs).map(|it| it.start).max().unwrap_or(0))
     };
     let durable_before = loses_after.iter().map(last_sync).collect();
-    let mut search = Search { operations, loses_after, durable_before, is_done, seen: HashSet::new(), furthest: 0 };
+    let (unreturned_left, seen) = (operations.len(), HashSet::new());
+    let mut search = Search { operations, loses_after, durable_before, is_done, unreturned_left, seen, furthest: 0 };
     if search.extend(&State::default()) {
         return Ok(());
     }
     let Operation { pid, at, action, .. } = search.operations[search.furthest];
-    let verdict = if search.seen.len() > STATES_MAX { "no linearization was found" } else { "not linearizable" };
+    let is_undecided = search.seen.len() > STATES_MAX;
+    for limit in UNRETURNED_LIMITS.into_iter().filter(|_| is_undecided) {
+        (search.unreturned_left, search.seen) = (limit, HashSet::new());
+        if search.extend(&State::default()) {
+            return Ok(());
+        }
+    }
+    for operation in &search.operations {
+        tracing::debug!(?operation, loses_after = loses_after[&operation.pid], "history without an order");
+    }
+    let verdict = if is_undecided { "no linearization was found" } else { "not linearizable" };
     Err(format!("{verdict}: {action:?}, invoked by process {pid} at {at} µs"))
 }
 
@@ -224,7 +240,8 @@ impl Search<'_> {
             return false;
         }
         let candidates = (first..self.operations.len())
-            .filter(|&index| !self.is_done[index] && self.operations[index].start < deadline);
+            .filter(|&index| !self.is_done[index] && self.operations[index].start < deadline)
+            .filter(|&index| self.operations[index].end.is_some() || self.unreturned_left > 0);
         let mut steps: Vec<(usize, State)> =
             candidates.flat_map(|index| self.step(state, index).into_iter().map(move |next| (index, next))).collect();
         if self.is_needed(state.value[0], first) {
@@ -243,9 +260,12 @@ impl Search<'_> {
             (!(is_read && next == state), *index != first && self.step(next, first).is_empty())
         });
         steps.into_iter().any(|(index, next)| {
+            let unreturned = usize::from(self.operations[index].end.is_none());
             self.is_done[index] = true;
+            self.unreturned_left -= unreturned;
             let is_found = self.extend(&next);
             self.is_done[index] = false;
+            self.unreturned_left += unreturned;
             is_found
         })
     }
