@@ -7,6 +7,7 @@
 //! | before 6.15 | SETATTR replies override an invalidation; LINK replies always do | They get no timeout |
 //! | from 6.17 | Writeback zeroes a folio beyond `i_size` | `pages::zeroing`, `pages::zeroed_writes` |
 //! | from 7.3 | A call that raises `i_size` zeroes the pages from the old size on | `pages::zeroing` |
+//! | from 7.3 | No reply raises `i_size` during a direct append | `pages::zeroing` |
 //! | from 7.3 | A failed cached write stays visible | `Unshared::write_failed`, `KernelCache::discard_unwritten` |
 //! | from 7.3 | An aborted connection accepts no notification | The guardian invalidates before it aborts |
 //!

@@ -2,7 +2,7 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)] // A failed check panics.
 
 use std::fs::File;
-use std::io::{Seek, SeekFrom, Write};
+use std::io::{Read, Seek, SeekFrom, Write};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -214,5 +214,41 @@ fn a_truncation_to_the_kernels_outdated_size_removes_a_peers_append_from_the_map
     here.set_len(8).unwrap();
     until("the cut bytes are zero", Duration::from_secs(10), || mapping.bytes()[8..16] == [0; 8]);
     drop((mapping, here, there));
+    nodes.end();
+}
+
+/// The follower opens the file before the writers do, so it reads through the page cache on every kernel.
+#[test]
+fn a_follower_and_appenders_do_not_wait_for_each_other() {
+    const RECORD: [u8; 200] = [7; 200];
+    let _watchdog = Watchdog::minutes("a follower beside appenders", 3);
+    let Some(nodes) = Mounts::new("follower", 2) else { return };
+    let path = nodes.dir(0).join("log");
+    File::create(&path).unwrap();
+    let (mut follower, is_done) = (File::open(&path).unwrap(), AtomicBool::new(false));
+    let mut seen = Vec::new();
+    thread::scope(|scope| {
+        for node in [0, 0, 0, 1] {
+            let (path, is_done) = (nodes.dir(node).join("log"), &is_done);
+            scope.spawn(move || {
+                let mut log = File::options().append(true).open(path).unwrap();
+                while !is_done.load(Ordering::Relaxed) {
+                    log.write_all(&RECORD).unwrap();
+                    thread::sleep(Duration::from_millis(2));
+                }
+            });
+        }
+        let reads = (0..200).try_for_each(|_| {
+            thread::sleep(Duration::from_millis(5));
+            let mut data = [0; 1 << 16];
+            follower.read(&mut data).map(|len| seen.extend_from_slice(&data[..len]))
+        });
+        is_done.store(true, Ordering::Relaxed);
+        reads.unwrap();
+    });
+    assert!(!seen.is_empty() && seen.iter().all(|byte| *byte == RECORD[0]), "the follower has read other data");
+    let log = nodes.mounts[0].log();
+    assert!(!log.contains("waited in vain"), "{log}");
+    drop(follower);
     nodes.end();
 }

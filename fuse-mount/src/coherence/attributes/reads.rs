@@ -108,7 +108,10 @@ impl KernelCache {
             biased;
             result = watch => result,
             result = refresh => result,
-            () = self.clock.sleep(READ_MAX) => Err(Errno::INTR),
+            () = self.clock.sleep(READ_MAX) => {
+                tracing::warn!(inode = node.0, "a READ has waited in vain for the kernel's file size; it gets EINTR");
+                Err(Errno::INTR)
+            }
         }
     }
 }

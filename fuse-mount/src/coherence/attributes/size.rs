@@ -153,6 +153,11 @@ impl SizeState {
         self.update.map(|update| (update.id, update.due.is_some()))
     }
 
+    /// Whether the pending update is a write, with or without its reply.
+    pub(crate) fn has_pending_write(&self) -> bool {
+        self.update.is_some_and(|update| matches!(update.effect, SizeEffect::AtLeast(_)))
+    }
+
     /// `i_size` before the pending update, if it is certain.
     pub(crate) fn exact(&self) -> Option<u64> {
         self.is_exact.then_some(self.size)

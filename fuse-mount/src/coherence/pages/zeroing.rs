@@ -20,7 +20,7 @@ use super::STUCK_AFTER;
 use super::ranges::{overlap, pages_of};
 use crate::coherence::cache::KernelCache;
 use crate::coherence::kernel::Action;
-use crate::coherence::timeouts::YIELD_MAX;
+use crate::coherence::timeouts::{READ_MAX, YIELD_MAX};
 use crate::kernel::{Errno, FuseNodeId};
 
 /// How long a READ waits for a probe that does not block, on an overloaded machine.
@@ -78,7 +78,13 @@ impl KernelCache {
         // Do not wait during the invalidation of a stale tail, which withholds the size until these pages are dropped
         // again. An earlier refresh may be waiting to zero them, so `i_size` must not grow beside that either.
         let earlier = self.refreshes(node);
-        let must_grow = |i_size, size| i_size < size && !self.has_stale_tail(node) && earlier.have_ended();
+        // A direct write waits for this READ, in the daemon and again after its reply. Linux 7.3 ignores the size of a
+        // refresh until that write has ended.
+        let writer_limit = self.now() + if self.has_mappers(node) { READ_MAX / 2 } else { STUCK_AFTER };
+        let has_pending_write = || self.with_attributes(node, |cached| cached.size.has_pending_write()) == Some(true);
+        let blocks_writer = || self.now() >= writer_limit && has_pending_write();
+        let must_grow =
+            |i_size, size| i_size < size && !self.has_stale_tail(node) && earlier.have_ended() && !blocks_writer();
         self.delay_read(fs, ino, end, must_grow).await?;
         let version = self.with_attributes(node, |cached| cached.size.version()).unwrap_or(0);
         let Some((found, _)) = self.probe(node, Action::Nothing).await? else { return Ok(()) };
@@ -95,6 +101,11 @@ impl KernelCache {
         Ok(())
     }
 
+    /// Whether a mapping may store to the file. Only then can an exposure make a writeback fail.
+    fn has_mappers(&self, node: FuseNodeId) -> bool {
+        self.file_matches(node, |file| file.mappers > 0)
+    }
+
     /// Waits until no call acts on an `i_size` from before `size`, and returns the current one. `None`: the holder of
     /// the inode lock may be waiting for the running READ.
     async fn await_resize(&self, node: FuseNodeId, may_write_through: bool, size: u64) -> Result<Option<u64>, Errno> {
@@ -107,7 +118,7 @@ impl KernelCache {
         let Some(probe) = self.new_probe(0, node, Action::PassInodeLock, None) else { return Ok(Some(size)) };
         // A probe that is merely slow proves nothing, and an exposure would make later stores of zeroes fail.
         let is_stuck = async {
-            self.clock.sleep(YIELD_MAX).await;
+            self.clock.sleep(if self.has_mappers(node) { YIELD_MAX } else { STUCK_AFTER }).await;
             if !mutant!(ExposeAfterSlowProbe) {
                 self.clock.timeout(SLOW_PROBE_MAX, self.until_blocked(&probe)).await;
             }
