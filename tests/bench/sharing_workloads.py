@@ -19,6 +19,7 @@ PAGES = [f"site/a{n % 4}/b{n % 12}/page{n}" for n in range(240)]
 KEYS = [f"{n % 16:x}/key{n}" for n in range(160)]
 SESSIONS = [f"sess_{n}" for n in range(100)]
 LOGS = [f"out{n}" for n in range(6)]
+IMAGES = [f"vm{n}" for n in range(4)]
 TREES = [f"tree{n}" for n in range(16)]
 TREE_FILES = [f"{tree}/{n // 2}/{n}" for tree in TREES for n in range(200)]
 
@@ -356,7 +357,7 @@ DEFAULT_WORKLOADS = {
     ),
     "own-directories": Workload(make, [Role(scratch)]),
     "own-maildirs": Workload(make, [Role(deliver_locally)]),
-    "vm-images": Workload(partial(make_sparse, 1024 * MIB, "vm0", "vm1", "vm2", "vm3"), [Role(guest)]),
+    "vm-images": Workload(partial(make_sparse, 1024 * MIB, *IMAGES), [Role(guest)]),
 }
 
 # Long pauses or none set these apart, so they are no part of the mean of the others.
@@ -364,5 +365,5 @@ WORKLOADS = DEFAULT_WORKLOADS | {
     "tree-rm": tree_workload("rm -r {0}"),
     "tree-cp": tree_workload("cp -al {0} {0}.copy"),
     "tree-chown": tree_workload("chown -R 7 {0}"),
-    "threads": Workload(partial(make, files=[f"vm{n}" for n in range(4)], size=16 * MIB), [Role(overwrite, pause_ms=0)]),
+    "threads": Workload(partial(make, files=IMAGES, size=16 * MIB), [Role(overwrite, pause_ms=0)]),
 }
