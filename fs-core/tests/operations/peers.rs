@@ -29,7 +29,7 @@ pub(crate) struct Peers {
     are_unresponsive: watch::Sender<bool>,
     /// While set, the send queue to the peers is congested.
     is_congested: watch::Sender<bool>,
-    /// The number of blocking lock requests.
+    /// The number of blocking lock requests of the test's own calls. Those of a background task delay no program.
     pub(crate) waits: Mutex<usize>,
     /// If set, the peers change nothing and return each payload with the next grant.
     pub(crate) payloads: OnceLock<Mutex<HashMap<Name, Arc<[u8]>>>>,
@@ -78,7 +78,7 @@ impl LockService for Peers {
 
     fn acquire(&self, name: Name, mode: Mode, waits: bool) -> AcquireFuture<'_> {
         Box::pin(async move {
-            *self.waits.lock() += usize::from(waits);
+            *self.waits.lock() += usize::from(waits && tokio::task::try_id().is_none());
             let mut are_unresponsive = self.are_unresponsive.subscribe();
             if *are_unresponsive.borrow() && !waits {
                 return Ok(Grant::Refused);
