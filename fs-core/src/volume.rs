@@ -183,13 +183,27 @@ impl Volume {
         }
         let guard = self.glocks.lock_uncommitted(Name::inode(dir), mode).await?;
         let dinode = self.dinode(dir).await?;
-        if guard.served_transaction() != 0 {
-            // A rename can also move or replace the directory itself.
-            let is_affected = name == b".." || dinode.nlink == 0;
-            let last = if is_affected { u64::MAX } else { self.journal.entry_changes.last(EntryHash::of(dir, name)) };
-            self.glocks.await_served_commit(&guard, last).await?;
-        }
+        self.await_served_entry(&guard, &dinode, name).await?;
         Ok((guard, dinode))
+    }
+
+    /// Waits for the commit of a peer's change of the entry `name`. `guard` holds the glock of `dir`.
+    ///
+    /// # Errors
+    /// `Withdrawn` if the commit has failed; `Interrupted`.
+    pub(crate) async fn await_served_entry(
+        &self,
+        guard: &GlockGuard<'_>,
+        dir: &Dinode,
+        name: &[u8],
+    ) -> Result<(), FsError> {
+        if guard.served_transaction() == 0 {
+            return Ok(());
+        }
+        // A rename can also move or replace the directory itself.
+        let is_affected = name == b".." || dir.nlink == 0;
+        let last = if is_affected { u64::MAX } else { self.journal.entry_changes.last(EntryHash::of(dir.ino, name)) };
+        self.glocks.await_served_commit(guard, last).await
     }
 
     /// Informs statahead that an operation is about to lock `ino` exclusively.

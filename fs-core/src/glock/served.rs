@@ -4,8 +4,9 @@
 //!
 //! A failure of this node undoes such a change until it is committed, and only its requester learns of that. So no
 //! other operation may see it earlier: each holder of an inode glock first waits for the commit. Further changes for
-//! peers do not, because their own replies follow it. Nor do lookups and creates of other names, or a stat(2) of the
-//! directory, which shows only that it is changing.
+//! peers do not, because their own replies follow it. Nor do operations on other names, a stat(2) of the
+//! directory, which shows only that it is changing, or writes that only add data. A local change that has not waited is
+//! in the same transaction or a later one, and so is undone too.
 
 use std::cell::RefCell;
 use std::pin::Pin;
@@ -124,6 +125,11 @@ impl GlockGuard<'_> {
     pub(crate) fn served_transaction(&self) -> u64 {
         self.glock.state.lock().served_transaction
     }
+
+    /// Whether that transaction is still uncommitted.
+    pub(crate) fn awaits_served_commit(&self) -> bool {
+        !self.glocks.is_served_committed(self.served_transaction())
+    }
 }
 
 impl Glocks {
@@ -182,6 +188,14 @@ impl Glocks {
     /// As [`Glocks::lock`].
     pub(crate) async fn lock_uncommitted(&self, name: Name, mode: Mode) -> Result<GlockGuard<'_>, FsError> {
         if is_serving() { self.lock(name, mode).await } else { self.acquire(name, mode, mode).await }
+    }
+
+    /// The same for [`Glocks::lock_for_node`].
+    ///
+    /// # Errors
+    /// As [`Glocks::lock`].
+    pub(crate) async fn lock_uncommitted_for_node(&self, name: Name) -> Result<GlockGuard<'_>, FsError> {
+        self.acquire(name, Mode::Shared, Mode::Exclusive).await
     }
 
     /// The same for [`Glocks::lock_if_granted`] in shared mode.

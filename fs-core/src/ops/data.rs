@@ -255,7 +255,11 @@ pub(crate) async fn write_as(
         }
         return Ok(Written { len: u32::try_from(data.len()).map_err(|_| FsError::TooLarge)?, size_bytes: dinode.size });
     }
-    let (guard, dinode) = truncate::lock_finished(volume, ino).await?;
+    let (guard, dinode) = if is_cached || how.from_cache {
+        truncate::lock_finished(volume, ino).await?
+    } else {
+        lock_for_write(volume, ino, (!how.append).then_some(offset), data.len()).await?
+    };
     check_regular(&dinode)?;
     if is_cached {
         volume.glocks.cache_pages(Name::inode(ino), offset..offset.saturating_add(data.len() as u64));
@@ -327,18 +331,44 @@ pub(crate) async fn write_as(
     Ok(Written { len, size_bytes })
 }
 
+/// As [`truncate::lock_finished`]. A write that only adds data does not wait for the commit of a peer's write: it shows
+/// nothing of that one, and cannot become durable without it. An append has no offset.
+async fn lock_for_write(
+    volume: &Volume,
+    ino: InodeNo,
+    offset: Option<u64>,
+    len: usize,
+) -> Result<(GlockGuard<'_>, Dinode), FsError> {
+    volume.note_change(ino);
+    let guard = volume.glocks.lock_uncommitted(Name::inode(ino), Mode::Exclusive).await?;
+    let dinode = volume.dinode(ino).await?;
+    check_regular(&dinode)?;
+    if dinode.flags & flags::TRUNC_IN_PROG != 0 {
+        drop(guard);
+        return Box::pin(truncate::lock_finished(volume, ino)).await;
+    }
+    if guard.awaits_served_commit() && Box::pin(overwrites(volume, &dinode, offset.unwrap_or(dinode.size), len)).await?
+    {
+        volume.glocks.await_served_commit(&guard, u64::MAX).await?;
+    }
+    Ok((guard, dinode))
+}
+
+/// Whether a write does more than to extend the file or to fill a hole.
+async fn overwrites(volume: &Volume, dinode: &Dinode, start: u64, len: usize) -> Result<bool, FsError> {
+    if start >= dinode.size || dinode.is_stuffed() {
+        return Ok(start < dinode.size);
+    }
+    let block_bytes = volume.block_size().bytes_u64();
+    let (first, end) = (start / block_bytes, start.saturating_add(len as u64).min(dinode.size).div_ceil(block_bytes));
+    let extents = map::extents(&volume.blocks(dinode.ino), dinode, first, end - first).await?;
+    Ok(extents.iter().any(|extent| extent.addr.is_some()))
+}
+
 /// Checks that a peer's write needs none of its process's credentials, and that it only extends the file or fills a
 /// hole. Overwritten data could reach the disk without the receipt, and would then be written twice.
 async fn check_shippable(volume: &Volume, dinode: &Dinode, start: u64, len: usize) -> Result<(), FsError> {
-    let block_bytes = volume.block_size().bytes_u64();
-    let (first, end) = (start / block_bytes, start.saturating_add(len as u64).min(dinode.size).div_ceil(block_bytes));
-    let overwrites = start < dinode.size
-        && (dinode.is_stuffed()
-            || map::extents(&volume.blocks(dinode.ino), dinode, first, end - first)
-                .await?
-                .iter()
-                .any(|extent| extent.addr.is_some()));
-    if overwrites || dinode.permissions & 0o6000 != 0 {
+    if dinode.permissions & 0o6000 != 0 || overwrites(volume, dinode, start, len).await? {
         return Err(FsError::Unsupported("this write for a peer"));
     }
     Ok(())

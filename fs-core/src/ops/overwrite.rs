@@ -48,9 +48,13 @@ pub(super) async fn overwrite(
     else {
         return Ok(None);
     };
-    let guard = volume.glocks.lock_for_node(name).await?;
+    let guard = volume.glocks.lock_uncommitted_for_node(name).await?;
     let dinode = volume.dinode(ino).await?;
     let Some(extents) = write.map(volume.blocks(ino), &dinode).await? else { return Ok(None) };
+    // A write into a hole cannot become durable before a peer's earlier write, but an overwrite can.
+    if extents.iter().any(|extent| extent.addr.is_some()) {
+        volume.glocks.await_served_commit(&guard, u64::MAX).await?;
+    }
     let written = if extents.iter().all(|extent| extent.addr.is_some()) {
         let _blocks = write.transfer(&extents).await?;
         // After the data: a reader that has seen the new mtime must not read the old content.

@@ -42,14 +42,22 @@ pub struct EntryLocation<'a> {
 struct LockedInodes<'v> {
     volume: &'v Volume,
     caller: Caller,
+    /// The old and the new entry.
+    entries: [EntryLocation<'v>; 2],
     guards: Vec<GlockGuard<'v>>,
     dinodes: BTreeMap<InodeNo, Dinode>,
 }
 
 impl<'v> LockedInodes<'v> {
+    /// Locks one of the parents.
     async fn lock(&mut self, ino: InodeNo) -> Result<(), FsError> {
         if !self.dinodes.contains_key(&ino) {
-            let (guard, dinode) = self.volume.lock_inode(ino, Mode::Exclusive).await?;
+            self.volume.note_change(ino);
+            let guard = self.volume.glocks.lock_uncommitted(Name::inode(ino), Mode::Exclusive).await?;
+            let dinode = self.volume.dinode(ino).await?;
+            for entry in self.entries.into_iter().filter(|entry| entry.dir == ino) {
+                self.volume.await_served_entry(&guard, &dinode, entry.name).await?;
+            }
             self.guards.push(guard);
             self.dinodes.insert(ino, dinode);
         }
@@ -192,7 +200,7 @@ async fn attempt<'a>(
         return Err(FsError::CROSSES_QUOTA);
     }
 
-    let mut locked = LockedInodes { volume, caller, guards: Vec::new(), dinodes: BTreeMap::new() };
+    let mut locked = LockedInodes { volume, caller, entries: [from, to], guards: Vec::new(), dinodes: BTreeMap::new() };
     let lacks_ancestry = changes_parent && !needs_rename_glock;
     if !lacks_ancestry {
         for dir in parents_in_order(from.dir, to.dir, &above_from, &above_to) {

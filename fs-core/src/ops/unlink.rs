@@ -53,7 +53,7 @@ async fn attempt(
     directory: bool,
     below: &Below,
 ) -> Result<bool, FsError> {
-    let (_dir_guard, mut dir) = volume.lock_inode(parent, Mode::Exclusive).await?;
+    let (_dir_guard, mut dir) = volume.lock_for_entry(parent, name, Mode::Exclusive).await?;
     check_directory(&dir)?;
     let link = find(volume, &dir, name).await?;
     match (directory, link.kind == FileKind::Directory) {
