@@ -223,6 +223,8 @@ impl Fs {
     #[doc(hidden)]
     pub fn check_credentials(&self, credentials: Box<dyn crate::credentials::CallerCredentials>) {
         self.volume.disk.credentials.set(credentials).ok();
+        let disk = Arc::clone(&self.volume.disk);
+        self.volume.glocks.paces.current_thread.set(Box::new(move || disk.credentials.get()?.thread())).ok();
     }
 
     /// How often a change of content has cleared a setuid or setgid bit, on any inode. A host that caches modes checks
@@ -493,9 +495,9 @@ impl Fs {
     /// # Errors
     /// As [`ops::data::read`].
     pub fn read(&self, ino: InodeNo, offset_bytes: u64, len_bytes: u32) -> OpFuture<'_, ReadData> {
-        boxed(move || async move {
-            self.checked_read(ops::data::read(&self.volume, ino, offset_bytes, len_bytes).await).await
-        })
+        boxed(
+            move || async move { self.checked(ops::data::read(&self.volume, ino, offset_bytes, len_bytes).await).await },
+        )
     }
 
     /// As [`Fs::read`], for a page cache that keeps the data until it is invalidated. With `changes`, the cache may
@@ -505,7 +507,7 @@ impl Fs {
     /// As [`ops::data::read`].
     pub fn read_pages(&self, ino: InodeNo, offset_bytes: u64, len_bytes: u32, changes: bool) -> OpFuture<'_, ReadData> {
         boxed(move || async move {
-            self.checked_read(ops::data::read_pages(&self.volume, ino, offset_bytes, len_bytes, changes).await).await
+            self.checked(ops::data::read_pages(&self.volume, ino, offset_bytes, len_bytes, changes).await).await
         })
     }
 

@@ -145,7 +145,7 @@ mutant::declare! {
 
     /// Correct behaviour that makes rare paths frequent.
     SWITCHES {
-        /// A node ships after any turn with a change, and keeps doing so.
+        /// A node keeps shipping after a turn with a change, even if it is busy, idle or refused.
         EagerShipping,
     }
 }

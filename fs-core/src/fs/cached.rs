@@ -46,7 +46,7 @@ impl Fs {
     pub fn read_as(&self, ino: InodeNo, offset: u64, len: u32, kind: ReadKind) -> OpFuture<'_, ReadData> {
         boxed(move || async move {
             let data = ops::data::read_as(&self.volume, ino, offset, len, kind).await;
-            self.checked_read(data).await
+            self.checked(data).await
         })
     }
 
@@ -55,7 +55,7 @@ impl Fs {
     pub fn access_pages(&self, ino: InodeNo, offset: u64, len: u32) -> OpFuture<'_, ReadData> {
         boxed(move || async move {
             let data = ops::data::fill_pages(&self.volume, ino, offset, len, PageUse::AccessAndChange).await;
-            self.checked_read(data).await
+            self.checked(data).await
         })
     }
 

@@ -26,23 +26,25 @@ use super::deferred::DirectUse;
 use super::service::{Kind, Mode, Name};
 use super::{Glock, GlockGuard, Glocks};
 
-/// The most glocks with a history. Beyond this, all histories are dropped; contended glocks soon have one again.
-const HISTORIES_MAX: usize = 1024;
-/// The most read offsets that a turn records. Reads at further offsets all count as work.
+/// Bounds each table of contended objects. A full table drops entries, and those that are still contended return soon.
+pub(super) const CONTENDED_MAX: usize = 4096;
+/// The most read offsets that a turn records. A poller uses few, so reads at further offsets all count as work.
 const OFFSETS_MAX: usize = 64;
-/// A turn lasts as long as this many demotions, within the bounds below. A pause is this fraction of a turn.
+/// The resolution of timers. It is also the shortest pause, because a shorter gap may only be a wait for a CPU.
+pub(super) const MOMENT: Duration = Duration::from_millis(1);
+/// A turn lasts as long as this many demotions, so that busy nodes lose 6 % of their time to them.
 const TURN_FACTOR: u32 = 16;
-pub(super) const TURN_MIN: Duration = Duration::from_millis(16);
+pub(super) const TURN_MIN: Duration = MOMENT.saturating_mul(TURN_FACTOR);
+/// With five busy nodes, a call then waits for one second at most, unless the demotions are slow too.
 const TURN_MAX: Duration = Duration::from_millis(250);
-/// A moment is this fraction of a pause, but timers have no finer resolution than a millisecond.
-const MOMENTS_PER_PAUSE: u32 = 8;
-const MOMENT_MIN: Duration = Duration::from_millis(1);
-/// The price of a deferral, in collisions.
+/// The price of a deferral, in collisions. Deferrals in vain thus delay 3 % of the demotions.
 const DEFERRAL: u32 = 32;
+/// A busy node keeps its credit if two deferrals in a row happen to be in vain.
 const CREDIT_MAX: u32 = 3 * DEFERRAL;
-/// A glock counts as contended for this long after it has moved between nodes.
+/// How long the last move of a glock predicts the next one: a round of the longest turns.
 pub(super) const CONTENDED_FOR: Duration = Duration::from_secs(1);
-/// After this many turns have read and then made a change, the next read requests the glock exclusively.
+/// After this many turns have read and then made a change, the next read requests the glock exclusively. One such turn
+/// may be chance, and a wrong guess takes the glock from all readers.
 const UPGRADES_MIN: u32 = 2;
 
 /// The time from a grant to its demotion.
@@ -53,15 +55,6 @@ struct HoldTurn {
     /// turn as the writer did.
     waited: Duration,
     offsets: HashSet<u64>,
-}
-
-/// The use that this node's programs have made of an exclusive grant.
-pub(crate) struct TurnSummary {
-    pub(super) began: Duration,
-    /// Including the demotion.
-    pub(super) length: Duration,
-    pub(super) worked_at: Duration,
-    pub(super) changes: u32,
 }
 
 #[derive(Debug, Default)]
@@ -153,10 +146,6 @@ impl HoldPolicy {
         self.update(name, begin).is_some()
     }
 
-    pub(super) fn restore_credit(&self, name: Name) {
-        self.update(name, |history| history.credit = Some(CREDIT_MAX));
-    }
-
     pub(super) fn record_served_change(&self, name: Name) {
         self.update(name, |history| history.has_served = true);
     }
@@ -203,7 +192,7 @@ impl HoldPolicy {
     /// Records a demote request. Returns whether the node has the credit to defer it.
     fn record_demote_request(&self, name: Name, is_in_use: bool) -> bool {
         let HoldHistories { by_name, latest_cost } = &mut *self.0.lock();
-        if by_name.len() >= HISTORIES_MAX && !by_name.contains_key(&name) {
+        if by_name.len() >= CONTENDED_MAX && !by_name.contains_key(&name) {
             by_name.clear();
         }
         let history = by_name.entry(name).or_default();
@@ -250,12 +239,11 @@ impl GlockGuard<'_> {
         }
     }
 
-    /// The turn that this holder is about to end. `None` if it had no change, or the glock was not contended before.
-    pub(crate) fn turn_summary(&self) -> Option<TurnSummary> {
-        let usage = Some(GlockUsage::of(&self.glock)).filter(|_| self.granted() == Mode::Exclusive)?;
-        let began = self.glocks.hold_policy.update(self.name(), |history| Some(history.turn.as_ref()?.began))??;
-        let length = self.glocks.contention().now().saturating_sub(began);
-        (usage.changes > 0).then_some(TurnSummary { began, length, worked_at: usage.worked_at, changes: usage.changes })
+    /// When the turn that this holder is about to end had its last change. `None` if it had none, or the glock was not
+    /// contended before.
+    pub(crate) fn last_change_of_turn(&self) -> Option<Duration> {
+        let state = self.glock.state.lock();
+        (state.granted == Mode::Exclusive && state.has_turn && state.changes > 0).then_some(state.worked_at)
     }
 
     /// Ends the turn, after a demotion that has taken `cost`.
@@ -426,12 +414,11 @@ impl Glocks {
             // disk. Peers' calls do the same, so a server counts only its work.
             let is_reading = usage.has_holders && !usage.is_working && usage.changes > 0 && !turn.has_served;
             let is_busy_elsewhere = is_reading || turn.is_extended || self.is_busy_with_second(name);
-            let moment = (turn.pause / MOMENTS_PER_PAUSE).max(MOMENT_MIN);
-            let tolerated = if !turn.has_served && has_syncs() { turn.pause } else { moment };
+            let tolerated = if !turn.has_served && has_syncs() { turn.pause } else { MOMENT };
             let gap = now.saturating_sub(usage.worked_at.max(busy_at).max(turn.began));
             if gap >= tolerated && !usage.is_working && !is_busy_elsewhere {
                 idle += (gap - tolerated).min(slept.unwrap_or(gap));
-                if moment + idle >= turn.pause {
+                if MOMENT + idle >= turn.pause {
                     break (usage, HoldEnd::Idle);
                 }
             }
@@ -439,9 +426,9 @@ impl Glocks {
                 let reason = if usage.is_working || is_busy_elsewhere { "in use" } else { "more work is likely" };
                 tracing::debug!(lock = %name, turn_ms = turn.length.as_millis(), reason, "keeping a glock");
             }
-            let has_slept = matches!(select(upgrade_needed, pin!(sleep(moment))).await, Either::Right(_));
+            let has_slept = matches!(select(upgrade_needed, pin!(sleep(MOMENT))).await, Either::Right(_));
             // The `Env` need not have a monotonic clock, so the time slept counts too.
-            let elapsed = self.contention().now().saturating_sub(now).max(moment * u32::from(has_slept));
+            let elapsed = self.contention().now().saturating_sub(now).max(MOMENT * u32::from(has_slept));
             now += elapsed;
             slept = Some(elapsed);
             if is_busy_elsewhere {

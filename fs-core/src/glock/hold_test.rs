@@ -109,8 +109,10 @@ async fn a_turn_follows_the_cost_of_a_demotion_and_ends_at_a_pause() {
         let glocks = contended(cost).await;
         assert_eq!(deferral_for_changes(&glocks, NAME, u64::MAX).await, turn);
         demote(&glocks, NAME, cost, true).await;
-        let moment = MOMENT_MIN.max(turn / 128);
-        assert_eq!(deferral_for_changes(&glocks, NAME, 3).await, 3 * moment + turn / 16);
+        assert_eq!(
+            deferral_for_changes(&glocks, NAME, 3).await,
+            3 * MS + MS * u32::try_from((turn / 16).as_micros().div_ceil(1000)).unwrap()
+        );
         demote(&glocks, Name::RENAME, Duration::ZERO, true).await;
         assert_eq!(deferral_for_changes(&glocks, Name::RENAME, u64::MAX).await, turn);
     }
@@ -257,5 +259,5 @@ async fn a_glimpse_that_a_change_follows_is_replaced_by_an_early_upgrade() {
 fn histories_are_bounded() {
     let policy = HoldPolicy::default();
     (0..10_000).for_each(|number| _ = policy.record_demote_request(Name::rgrp(number), false));
-    assert!(policy.0.lock().by_name.len() <= HISTORIES_MAX);
+    assert!(policy.0.lock().by_name.len() <= CONTENDED_MAX);
 }

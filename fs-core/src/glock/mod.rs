@@ -33,6 +33,7 @@ pub mod calls;
 mod deferred;
 pub mod demote;
 mod hold;
+mod pace;
 pub(crate) mod payload;
 mod peer_access;
 mod queue;
@@ -348,6 +349,8 @@ impl Glocks {
             None => Ok(GlockGuard::new(self, glock, mode)),
             Some(wait) => {
                 tracing::debug!(lock = %glock.name, %mode, reason = glock.state.lock().obstacle(), "holder waits");
+                // Another local holder may be waiting for the grant, or be demoting it.
+                let _wait = self.begin_wait(glock.name);
                 interrupt::unless_interrupted(
                     QueuedHolder { glocks: self, glock, mode, is_admitted: false, wait }.wait_until_admitted(),
                 )
@@ -379,6 +382,7 @@ impl Glocks {
             return Ok(Some(guard));
         }
         let glock = Arc::clone(&guard.glock);
+        let _wait = self.begin_wait(glock.name);
         let _request_guard = if waits {
             interrupt::unless_interrupted(glock.request_mutex.lock()).await?
         } else {
@@ -440,12 +444,6 @@ impl Glocks {
         }
         drop(state);
         if mode == Mode::Exclusive && self.is_shared {
-            // Without credit the turn would be short, and so look light.
-            if glock.name.kind == Kind::Inode
-                && InodeNo::new(glock.name.number).is_some_and(|ino| self.routes.is_probing(ino))
-            {
-                self.hold_policy.restore_credit(glock.name);
-            }
             self.demote_queue.on_exclusive_grant(glock.name);
         }
         Ok(Some(guard))

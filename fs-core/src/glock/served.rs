@@ -16,14 +16,12 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use super::calls::IncomingCall;
+use super::pace::RUN_MAX;
 use super::service::{Kind, Mode, Name};
 use super::{GlockGuard, Glocks};
 use crate::error::FsError;
 use crate::format::receipt::{CallId, Outcome};
 use crate::interrupt::unless_interrupted;
-
-/// After this many changes of an inode in a row, a peer has to take the glock.
-const RUN_MAX: u8 = 64;
 
 /// A peer's change that this node is executing.
 pub(crate) struct ServedChange {
@@ -174,6 +172,7 @@ impl Glocks {
             return Ok(());
         }
         tracing::debug!(lock = %guard.name(), reason = "a peer's change is not committed yet", "holder waits");
+        let _wait = self.begin_wait(guard.name());
         let mut progress = self.served_commits.0.subscribe();
         let ended = async move {
             progress.wait_for(|it| it.transaction >= transaction || it.has_failed).await.ok();

@@ -59,6 +59,7 @@ pub(crate) async fn read_as(
     len: u32,
     kind: ReadKind,
 ) -> Result<ReadData, FsError> {
+    let _wait = volume.glocks.begin_wait(Name::inode(ino));
     if kind == ReadKind::Direct
         && volume.glocks.prefers_deferred(ino).await?
         && let Some(data) = Box::pin(deferred::read(volume, ino, offset, len)).await?
@@ -114,6 +115,7 @@ pub(crate) async fn fill_pages(
     page_use: PageUse,
 ) -> Result<ReadData, FsError> {
     let name = Name::inode(ino);
+    let _wait = volume.glocks.begin_wait(name);
     let changes = page_use != PageUse::Read;
     let mut guard =
         if changes { volume.glocks.lock_for_node(name).await? } else { volume.glocks.lock(name, Mode::Shared).await? };
@@ -146,6 +148,7 @@ pub async fn access(volume: &Volume, ino: InodeNo) -> Result<bool, FsError> {
     if volume.is_read_only() || volume.access_times.policy(false) == AtimePolicy::Noatime {
         return Ok(false);
     }
+    let _wait = volume.glocks.begin_wait(Name::inode(ino));
     let (guard, dinode) = volume.lock_inode(ino, Mode::Shared).await?;
     drop(guard);
     let is_due = is_access_time_due(volume, &dinode);

@@ -144,6 +144,7 @@ async fn stat_with(volume: &Volume, ino: InodeNo, always_glimpses: bool) -> Resu
     // A holder that queued behind a demotion would have to request the glock again, and wait for the peer's minimum
     // hold time.
     let name = Name::inode(ino);
+    let _wait = volume.glocks.begin_wait(name);
     let guard = match volume.glocks.lock_uncommitted_if_granted(name).await? {
         Some(guard) => guard,
         None => match request_with(volume, ino, always_glimpses).await? {

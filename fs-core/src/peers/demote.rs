@@ -199,8 +199,8 @@ async fn write_back_and_demote(
             if keep == Mode::Unlocked && volume.refs.mark_iopen(ino) && !mutant!(DemoteWithoutIopen) {
                 drop(volume.glocks.lock(Name::iopen(ino), Mode::Shared).await?);
             }
-            if let Some(turn) = lock.turn_summary() {
-                volume.glocks.routes.note_turn(ino, &turn, volume.journal.write_latency());
+            if let Some(changed_at) = lock.last_change_of_turn() {
+                volume.glocks.routes.note_turn(ino, changed_at);
             }
             lock.end_turn(cost());
             lock.demote_with_payload(keep, payload.as_deref());

@@ -54,7 +54,7 @@ pub enum Workload {
     Backup,
     /// Each overwrites its own half of one file with `O_DIRECT`, and at times checks that the peer sees a new mtime.
     DirectWrites,
-    /// In turns, each links or unlinks its own file in one hashed directory.
+    /// In turns, each links or unlinks its own file in one hashed directory, without shipping.
     LinksInTurns,
 }
 
@@ -219,7 +219,7 @@ impl Node {
 
 async fn measure(sim: &Arc<Simulation>, workload: Workload, operation_time: Micros) -> Outcome {
     let mut options = MountOptions::default();
-    if workload == Workload::AppendsInTurns {
+    if matches!(workload, Workload::AppendsInTurns | Workload::LinksInTurns) {
         // Nodes that differ in this option do not ship operations to each other.
         options.new_owner = NewOwner::SetuidDirectory;
     }

@@ -97,7 +97,7 @@ fn the_debug_level_explains_a_shipped_rename_a_demotion_and_a_refusal() {
         let call = format!(r#"call=rename("{name}", "{name}\n\"")"#);
         let (sent, returned) = (format!("shipping lock=inode/*{call} node="), format!("returned*{call} reply=done"));
         let (begun, served) = (format!("serving inode=*{call} node="), format!("served inode=*{call} reply=done"));
-        has_steps(requester, &["turn ended*ships=true", &sent, &returned]) && has_steps(server, &[&begun, &served])
+        has_steps(requester, &["turn ended", &sent, &returned]) && has_steps(server, &[&begun, &served])
     };
     assert!(ships(&a, &b, "a") || ships(&b, &a, "b"), "no shipped rename in:\n{a}\n{b}");
 

@@ -41,20 +41,19 @@ impl Fs {
         if self.may_ship(ino) { Box::pin(ship()).await.transpose() } else { None }
     }
 
-    /// As [`Fs::checked`], for a read of file data. A program that reads files between its calls does not pause.
-    pub(in crate::fs) async fn checked_read<T>(&self, result: Result<T, FsError>) -> Result<T, FsError> {
-        if self.is_shared() {
-            self.volume.glocks.routes.note_read_ended(self.calling_thread(), self.volume.glocks.contention().now());
+    /// Counts a change of `inodes`, which may be a write to `file`. If its writer is busy, the node takes turns.
+    pub(super) fn count_change(&self, inodes: &[InodeNo], file: Option<InodeNo>) {
+        let glocks = &self.volume.glocks;
+        let now = glocks.contention().now();
+        if glocks.paces.count_change(file, self.volume.journal.write_latency(), now) {
+            for ino in inodes {
+                glocks.routes.note_busy(*ino);
+            }
         }
-        self.checked(result).await
-    }
-
-    fn calling_thread(&self) -> Option<u32> {
-        self.volume.disk.credentials.get().and_then(|credentials| credentials.thread())
     }
 
     /// Decides whether to ship an operation on `inodes`. If so, returns the first one whose glock this node lacks.
-    async fn admit(
+    pub(super) async fn admit(
         &self,
         inodes: &[InodeNo],
         access: Access,
@@ -62,6 +61,7 @@ impl Fs {
     ) -> Result<Option<InodeNo>, FsError> {
         let glocks = &self.volume.glocks;
         for ino in inodes {
+            let _wait = glocks.begin_wait(Name::inode(*ino));
             // This waits for a demotion in progress, after which a local operation would request the glock again.
             if glocks.lock_uncommitted_if_granted(Name::inode(*ino)).await?.is_none() {
                 if !glocks.is_lease_valid() || glocks.is_cut_off() {
@@ -98,14 +98,12 @@ impl Fs {
     ) -> Result<Option<(Reply, Server)>, FsError> {
         let (glocks, name) = (&self.volume.glocks, Name::inode(ino));
         let Some(channel) = glocks.calls() else { return Ok(None) };
+        let _wait = glocks.begin_wait(name);
         for _ in 0..ATTEMPTS_MAX {
             let reply = match glocks.routes.server(ino) {
                 Some(server) => match call(server).await? {
                     reply @ (Reply::Moved | Reply::Refused | Reply::Unknown) => reply,
-                    reply => {
-                        glocks.routes.note_wait_ended(glocks.contention().now());
-                        return Ok(Some((reply, server)));
-                    }
+                    reply => return Ok(Some((reply, server))),
                 },
                 None => match unless_interrupted(channel.holder(name)).await? {
                     Holder::Server(session) => {
@@ -123,11 +121,10 @@ impl Fs {
             };
             glocks.routes.set_server(ino, None);
             if reply != Reply::Moved {
-                glocks.routes.avoid(ino, glocks.contention().now());
+                glocks.routes.note_refusal(ino, glocks.contention().now());
                 return not_shipped(ino, operation, "the holder refuses");
             }
         }
-        glocks.routes.note_no_server(ino);
         not_shipped(ino, operation, "no stable sole holder")
     }
 
@@ -168,10 +165,12 @@ impl Fs {
         if let Change::Rename { from, .. } = change {
             volume.glocks.routes.follow(ino, from, volume.glocks.contention().now());
         }
+        if changes_entries {
+            self.count_change(inodes, None);
+        }
         // A node that holds one directory of a rename ships it too. Otherwise two nodes could keep taking the other
         // directory from each other.
-        let thread = self.calling_thread();
-        let Some(remote) = self.admit(inodes, Access::Change { thread }, &change).await? else { return Ok(None) };
+        let Some(remote) = self.admit(inodes, Access::Change, &change).await? else { return Ok(None) };
         let Some(slot) = self.claim_slot() else { return not_shipped(ino, &change, "too many in flight") };
         let earlier = if mutant!(ShippedChangeOvertakes) { 0 } else { journal.last_content_change() };
         let slot_number = slot.slot;
