@@ -147,7 +147,7 @@ impl Fs {
         boxed(move || async move {
             if self.seal_if_frozen_elsewhere().await {
                 // The freeze has written everything and closed the journal. Orphans are left to the other nodes.
-                self.checked(Ok(())).await?;
+                self.checked(self.volume.glocks.recall_all_delegations().await).await?;
                 self.stop_demoting.notify_one();
                 self.volume.glocks.demote_all();
                 return Ok(());
@@ -165,6 +165,7 @@ impl Fs {
             // Background work that continued after the glocks are demoted would acquire one and never demote it.
             let _background = self.background_running.lock().await;
             let _settling = self.volume.settling.lock().await;
+            self.volume.glocks.recall_all_delegations().await?;
             let unmounted = mount::unmount(&self.volume).await;
             // A read-only mount has nothing left to write, so it needs no valid lease to unmount.
             if self.volume.is_read_only() {

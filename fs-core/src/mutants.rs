@@ -135,6 +135,14 @@ mutant::declare! {
         ShippedChangeKeepsCache,
         /// A shipped lookup references an inode without its iopen glock.
         ShippedLookupWithoutIopen,
+        /// The requester of a create references the new file without its iopen glock.
+        CreatedWithoutIopen,
+        /// The server changes the permissions of a directory without recalling its delegations.
+        ChangeKeepsDelegation,
+        /// The server unlocks the glock of a directory without recalling its delegations.
+        DemotionKeepsDelegation,
+        /// A requester uses a delegation in a later epoch.
+        DelegationOutlivesServer,
         /// The server applies a change after its session has ended.
         LateCallExecuted,
         /// A requester repeats each change that has had no reply.

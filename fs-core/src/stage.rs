@@ -485,8 +485,17 @@ impl<'v> Stage<'v> {
         self.limited
     }
 
+    /// A directory whose permissions the transaction changes while peers rely on them.
+    fn changed_delegation(&self) -> Option<InodeNo> {
+        let blocks = self.blocks.iter().map(|(addr, block)| (*addr, &*block.image));
+        self.volume.glocks.changed_delegation(blocks, self.volume.block_size())
+    }
+
     /// The last step of [`Stage::commit`]: reserves journal space, and applies the staged changes and `charge`.
     pub(crate) async fn apply(&mut self, charge: Option<QuotaReservation<'v>>) -> Result<u64, FsError> {
+        while let Some(dir) = self.changed_delegation().filter(|_| !mutant!(ChangeKeepsDelegation)) {
+            self.volume.glocks.recall_delegations(dir).await?;
+        }
         if let Some((served, outcome)) = &self.served {
             served.approve(&self.volume.glocks, *outcome)?;
         }

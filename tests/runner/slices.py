@@ -20,7 +20,7 @@ TESTS = {
     "journal-recovery": """device_errors device_faults durable_sync endings journal_fixtures kernel_volumes kill
         shared_load""",
     "locks-protocol": "late_answers lock_fuzz lock_mutants lock_simulation lock_wire range_locks simulation",
-    "locks-mounts": "busy_peer contention decision_log file_locks shared_programs shared_spool shipping",
+    "locks-mounts": "busy_peer contention decision_log file_locks round_trips shared_programs shared_spool shipping",
     "coherence-seeds": "fuse_simulation",
     "coherence-mutants": "mount_mutants",
     "coherence-caches": """async_io cache_coherence cache_protocol end_of_file kernel_cache kernel_traces notifications

@@ -97,6 +97,11 @@ pub trait IncomingCall: Send + Sync {
     /// Whether the session of the call still exists. If so, no lock of the requester has passed to another node.
     fn is_current(&self) -> bool;
 
+    /// The session, in which the receiver can call the requester back.
+    fn session(&self) -> Option<Session> {
+        None
+    }
+
     /// Whether `node` has sent this call, or is no longer a member.
     fn is_sender_or_gone(&self, node: Writer) -> bool;
 

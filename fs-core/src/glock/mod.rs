@@ -31,6 +31,7 @@
 #[doc(hidden)]
 pub mod calls;
 mod deferred;
+pub(crate) mod delegations;
 pub mod demote;
 mod hold;
 mod pace;
@@ -83,6 +84,8 @@ pub struct Glocks {
     demote_queue: Arc<DemoteQueue>,
     hold_policy: HoldPolicy,
     pub(crate) routes: Routes,
+    pub(crate) paces: pace::Paces,
+    delegations: delegations::Delegations,
     pub(crate) watches: Watches,
     served_commits: served::ServedCommits,
     /// The files that this node has written in deferred mode, with the timestamps that their dinodes still lack.
@@ -128,6 +131,8 @@ impl Glocks {
             demote_queue,
             hold_policy: HoldPolicy::default(),
             routes: Routes::default(),
+            paces: pace::Paces::default(),
+            delegations: delegations::Delegations::default(),
             watches: Watches::default(),
             served_commits: served::ServedCommits::default(),
             pending_timestamps: Mutex::default(),

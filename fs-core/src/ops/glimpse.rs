@@ -36,6 +36,8 @@ pub struct InodeStat {
 /// A bit of [`GlimpseReply::mode`]: the inode is neither immutable nor append-only. Releases up to 0.3.0 ignore it and
 /// never set it.
 const CHANGEABLE: u32 = 1 << 16;
+/// The same for an inode without extended attributes, and for releases up to 0.4.0.
+const LACKS_XATTRS: u32 = 1 << 17;
 
 /// The wire format of a glimpse reply. The version of the lock protocol covers it, so both ends agree on it.
 #[derive(Debug, Clone, Copy, FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]
@@ -218,7 +220,15 @@ pub(crate) fn encode(volume: &Volume, dinode: &Dinode) -> Vec<u8> {
     if dinode.flags & (flags::IMMUTABLE | flags::APPENDONLY) == 0 {
         message.mode |= CHANGEABLE;
     }
+    if dinode.eattr.is_none() {
+        message.mode |= LACKS_XATTRS;
+    }
     message.as_bytes().to_vec()
+}
+
+/// As [`encode`], without the bits that need the dinode.
+pub(crate) fn encode_attr(formal: u64, attr: &Attr) -> Vec<u8> {
+    GlimpseReply::new(formal, attr).as_bytes().to_vec()
 }
 
 /// The inverse of [`encode`]. `None` if the message is invalid.
@@ -229,6 +239,11 @@ pub(crate) fn decode(message: &[u8], ino: InodeNo, block_size_bytes: u32) -> Opt
 /// Whether a reply shows an inode that is neither immutable nor append-only.
 pub(crate) fn is_changeable(message: &[u8]) -> bool {
     GlimpseReply::read_from_bytes(message).is_ok_and(|reply| reply.mode.get() & CHANGEABLE != 0)
+}
+
+/// Whether a reply shows an inode without extended attributes.
+pub(crate) fn lacks_xattrs(message: &[u8]) -> bool {
+    GlimpseReply::read_from_bytes(message).is_ok_and(|reply| reply.mode.get() & LACKS_XATTRS != 0)
 }
 
 #[cfg(test)]

@@ -7,7 +7,7 @@
 use std::pin::pin;
 use std::time::Duration;
 
-use futures_util::future::{BoxFuture, Either, join_all, select};
+use futures_util::future::{BoxFuture, Either, join, join_all, select};
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
 use zerocopy::IntoBytes;
@@ -194,7 +194,13 @@ async fn write_back_and_demote(
         Kind::Inode => {
             let ino = InodeNo::new(name.number).ok_or(FsError::Bug("demote request for an invalid inode number"))?;
             volume.journal.sync_if_shared_memory(ino).await?;
-            let payload = inode::write_back(volume, ino, &lock, keep).await?;
+            let recall = async {
+                let is_kept = keep != Mode::Unlocked || mutant!(DemotionKeepsDelegation);
+                if is_kept { Ok(()) } else { volume.glocks.recall_delegations(ino).await }
+            };
+            let (payload, recalled) = join(inode::write_back(volume, ino, &lock, keep), recall).await;
+            let payload = recalled.and(payload)?;
+            volume.glocks.forget_delegation(ino);
             // From here on a peer may remove the last link. The iopen glock keeps it from freeing an inode in use here.
             if keep == Mode::Unlocked && volume.refs.mark_iopen(ino) && !mutant!(DemoteWithoutIopen) {
                 drop(volume.glocks.lock(Name::iopen(ino), Mode::Shared).await?);

@@ -9,7 +9,7 @@ use super::InodeNo;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[repr(u8)]
 pub enum Kind {
-    /// Covers no object on disk: rename, mount, node and deferred-mode glocks.
+    /// Covers no object on disk: rename, mount, node, delegation and deferred-mode glocks.
     NonDisk = 1,
     /// An inode with its data, metadata and entries; the number is its block.
     Inode = 2,
@@ -30,6 +30,7 @@ const NODE_NUMBER_BASE: u64 = 256;
 const DEFERRED: u64 = 1 << 63;
 const TIMES: u64 = 1 << 62;
 const STRIPE: u64 = 1 << 61;
+const DELEGATION: u64 = 1 << 60;
 /// A file's ranges of this size map to its stripes in rotation. Both numbers are part of the lock protocol.
 const STRIPE_BYTES: u64 = 1 << 20;
 const STRIPES: u64 = 4096;
@@ -83,13 +84,14 @@ impl Name {
         }
     }
 
-    /// The glock under which waits for this one are reported: that of its file, for the glocks of deferred mode.
+    /// The glock under which waits for this one are reported: that of the inode, for its further glocks.
     #[doc(hidden)]
     #[must_use]
     pub const fn subject(self) -> Self {
         match (self.kind, self.number) {
             (Kind::NonDisk, TIMES..) => Self { kind: Kind::Inode, number: self.number % TIMES },
             (Kind::NonDisk, STRIPE..) => Self { kind: Kind::Inode, number: self.number % STRIPE / STRIPES },
+            (Kind::NonDisk, DELEGATION..) => Self { kind: Kind::Inode, number: self.number % DELEGATION },
             _ => self,
         }
     }
@@ -110,6 +112,11 @@ impl Name {
     /// Whether this is one of [`Name::stripes`].
     pub(crate) const fn is_stripe(self) -> bool {
         matches!((self.kind, self.number), (Kind::NonDisk, STRIPE..TIMES))
+    }
+
+    /// Held shared by the nodes that rely on the permissions of a directory whose glock a peer holds.
+    pub(crate) const fn delegation(ino: InodeNo) -> Self {
+        Self { kind: Kind::NonDisk, number: DELEGATION | ino.get() }
     }
 
     /// The lock of the resource group whose header is block `number`.
@@ -166,11 +173,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_glocks_of_deferred_mode_are_bounded_and_name_their_file() {
+    fn the_further_glocks_of_an_inode_are_bounded_and_name_it() {
         let ino = InodeNo::new(1 << 48).unwrap();
         let count = |bytes| Name::stripes(ino, bytes).len();
         assert_eq!([0..STRIPE_BYTES, 1..STRIPE_BYTES + 1, 7 << 30..u64::MAX].map(count), [1, 2, 4096]);
-        let mut all = Name::stripes(ino, 0..u64::MAX).into_iter().chain([Name::deferred(ino), Name::times(ino)]);
+        let others = [Name::deferred(ino), Name::times(ino), Name::delegation(ino)];
+        let mut all = Name::stripes(ino, 0..u64::MAX).into_iter().chain(others);
         assert!(all.all(|name| name.subject() == Name::inode(ino) && name.as_node().is_none()));
     }
 }

@@ -16,4 +16,6 @@ pub use buffer::Destination;
 pub(crate) use program::{is_df, is_lunfs, is_mount_command};
 pub(crate) use state::is_io_worker;
 pub use state::{ThreadState, WaitChannel};
-pub(crate) use thread::{is_in_exchange, is_in_read, is_in_rename, is_in_stat, is_in_sync, truncates_in_write};
+pub(crate) use thread::{
+    is_in_exchange, is_in_read, is_in_rename, is_in_stat, is_in_sync, only_checks_permissions, truncates_in_write,
+};

@@ -30,6 +30,8 @@ pub(super) enum SyscallKind {
     Truncate,
     Rename,
     Stat,
+    /// Opens or unlinks, and returns no attributes.
+    PathWalk,
     /// Writes back the filesystem, and discards errors.
     Sync,
 }
@@ -60,6 +62,10 @@ const CALLS: &[(SyscallKind, Abi, &[c_long])] = &[
         &[libc::SYS_truncate, libc::SYS_ftruncate, libc::SYS_openat, libc::SYS_openat2],
     ),
     (SyscallKind::Stat, Abi::Native, &[libc::SYS_statx, libc::SYS_newfstatat]),
+    // No call of a 32-bit program with one of these numbers returns attributes. That rules out rmdir(2) on x86-64.
+    (SyscallKind::PathWalk, Abi::Native, &[libc::SYS_openat, libc::SYS_openat2, libc::SYS_unlinkat]),
+    #[cfg(target_arch = "x86_64")]
+    (SyscallKind::PathWalk, Abi::Native, &[libc::SYS_open, libc::SYS_creat, libc::SYS_unlink]),
     (SyscallKind::Sync, Abi::Native, &[libc::SYS_sync, libc::SYS_fsconfig]),
     #[cfg(target_arch = "x86_64")]
     (SyscallKind::Truncate, Abi::Native, &[libc::SYS_open, libc::SYS_creat]),

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use support::proc::{self, Stat};
 
-use super::syscall::{Abi, SyscallKind, SystemCall};
+use super::syscall::{Abi, SyscallKind, SyscallNumber, SystemCall};
 
 /// The interval at which a running thread is inspected again.
 const POLL: Duration = Duration::from_millis(1);
@@ -65,6 +65,20 @@ pub(crate) fn is_in_read(thread: u32) -> bool {
 /// Whether `thread` is blocked in statx(2) or fstatat(2).
 pub(crate) fn is_in_stat(thread: u32) -> bool {
     is_blocked_in(thread, SyscallKind::Stat)
+}
+
+/// Whether `thread` is known to be in a call that needs attributes only for permission checks.
+pub(crate) fn only_checks_permissions(thread: u32) -> bool {
+    // The thread may not have gone to sleep yet. To wait for that would take longer than to ask a peer.
+    let read = || SystemCall::of(thread).ok().flatten();
+    let call = read().or_else(|| {
+        std::thread::yield_now();
+        read()
+    });
+    let is_listed = |number: SyscallNumber| {
+        number.is(SyscallKind::PathWalk, Abi::Native) || number.is(SyscallKind::Rename, Abi::Native)
+    };
+    call.and_then(|call| call.user_number()).is_some_and(is_listed)
 }
 
 /// Whether `thread` is in sync(2), or in the fsconfig(2) by which the daemon evicts inodes. Both discard errors.

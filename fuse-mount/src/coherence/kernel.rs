@@ -65,6 +65,11 @@ pub trait Kernel: std::fmt::Debug + Send + Sync {
         Box::pin(std::future::ready(false))
     }
 
+    /// Whether `thread` is known to be in a call that needs attributes only for permission checks, such as open(2).
+    fn only_checks_permissions(&self, _thread: u32) -> KernelCall<bool> {
+        Box::pin(std::future::ready(false))
+    }
+
     /// Whether `thread` is in rename(2) or a variant of it, if the daemon can see its call.
     fn is_in_rename(&self, thread: u32) -> KernelCall<Option<bool>>;
     /// Whether `thread` is known to be in a rename with `RENAME_EXCHANGE`.

@@ -9,7 +9,6 @@ use std::time::Duration;
 use fs_core::addr::InodeNo;
 use fs_core::attr::{Attr, DirEntry, FileKind};
 use fs_core::fs::Fs;
-use futures_util::future::OptionFuture;
 
 use super::cache::KernelCache;
 use super::dentries::{DentryKey, LookupDecision};
@@ -122,9 +121,8 @@ impl Coherence {
 
     /// Serves GETATTR.
     pub(crate) async fn getattr(&self, node: FuseNodeId, ino: InodeNo) -> Result<Attributes, Errno> {
-        let read = async { self.fs.getattr(ino).await.map_err(Errno::from) };
         let Some(cache) = self.shared() else {
-            return Ok(Attributes { attr: read.await?, valid: self.plain_timeout() });
+            return Ok(Attributes { attr: self.fs.getattr(ino).await?, valid: self.plain_timeout() });
         };
         if let Some(reply) = cache.forced_getattr_reply(node) {
             return reply;
@@ -134,7 +132,10 @@ impl Coherence {
         }
         let ticket = self.ticket();
         let cached_mtime = cache.mtime_of_pages(node);
-        let read = async { read.await.map(|attr| Attr { mtime: cached_mtime.unwrap_or(attr.mtime), ..attr }) };
+        let read = async {
+            let attr = cache.read_attributes(&self.fs, node, ino).await?;
+            Ok(Attr { mtime: cached_mtime.unwrap_or(attr.mtime), ..attr })
+        };
         let attr = cache.read_and_report(node, read).await?;
         cache.await_barriers(&self.fs, &attr, ticket, false).await?;
         // The barrier would last as long as a local truncation, and stat(2) takes its result from the reply.
@@ -200,7 +201,10 @@ impl Coherence {
     /// Builds the reply for a new inode.
     pub(crate) async fn create_reply(&self, name: DentryKey<'_>, attr: Attr, ticket: Ticket) -> Entry {
         let entry = self.entry(attr, ticket, SHORT);
-        OptionFuture::from(self.shared().map(|cache| cache.update_location(name, &entry))).await;
+        if let Some(cache) = self.shared() {
+            cache.note_created(entry.node, &attr);
+            cache.update_location(name, &entry).await;
+        }
         entry
     }
 

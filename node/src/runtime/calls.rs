@@ -282,6 +282,10 @@ impl IncomingCall for PeerCall {
         self.member.upgrade().is_some_and(|member| exists(self.session, &member))
     }
 
+    fn session(&self) -> Option<Session> {
+        Some(self.session)
+    }
+
     fn is_sender_or_gone(&self, node: Writer) -> bool {
         let is_gone = |member: Member| member.inspect(|own| !is_member(node, own.membership().epoch()));
         node == self.session.peer || self.member.upgrade().is_some_and(is_gone)

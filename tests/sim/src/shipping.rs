@@ -2,6 +2,7 @@
 
 use std::pin::pin;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use fs_core::attr::{Caller, Capabilities, InodeFlags, OpenFlags, RenameMode, SetAttr, WriteFlags};
 use fs_core::error::FsError;
@@ -280,6 +281,93 @@ pub fn unlink_after_a_lookup() -> Option<String> {
         server.fs.unlink(dir, b"open").await.unwrap();
         pair.sim.sleep(6 * SECOND).await;
         require(fs.read(file, 4096, 4).await.is_ok_and(|data| *data == *b"data"), "an open file has been freed")
+    })
+}
+
+/// The server unlinks a file that it has created for the requester.
+#[must_use]
+pub fn unlink_after_a_create() -> Option<String> {
+    play(Fencing::Reservation, async |pair| {
+        let (server, fs) = (&pair.server.fs, &pair.requester.fs);
+        let (file, is_shipped) = pair.try_shipping(pair.create(b"open", ROOT)).await;
+        let file = file.unwrap();
+        pair.requester.write(file, Some(4096), b"data".to_vec()).await;
+        require(is_shipped && !fs.holds_glock(file), "nothing is shipped")?;
+        server.unlink(pair.dir(), b"open").await.unwrap();
+        pair.sim.sleep(6 * SECOND).await;
+        require(fs.read(file, 4096, 4).await.is_ok_and(|data| *data == *b"data"), "an open file has been freed")
+    })
+}
+
+/// The ways in which the permissions of a served directory change.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Chmod {
+    /// By the server.
+    Server,
+    /// By a third node, which takes the glock from the server.
+    Peer,
+    /// The same after the server's crash.
+    AfterCrash,
+    /// The same after the server has unmounted, and before it has left the cluster.
+    AfterUnmount,
+}
+
+/// The requester has a delegation of the directory, whose mode then changes.
+#[must_use]
+pub fn chmod_of_a_served_directory(how: Chmod) -> Option<String> {
+    play(Fencing::Reservation, async move |pair| {
+        let peer = Node::mount(&pair.sim, 2).await;
+        let (fs, dir) = (&pair.requester.fs, pair.dir());
+        let (_, is_shipped) = pair.try_shipping(pair.create(b"new", ROOT)).await;
+        fs.permissions(dir).await.unwrap();
+        let began = pair.sim.now();
+        fs.permissions(dir).await.unwrap();
+        require(is_shipped && !fs.holds_glock(dir) && pair.sim.now() == began, "a permission check needs the server")?;
+        match how {
+            Chmod::AfterCrash => _ = inject(&pair.sim, Fault::Kill, 0, 0),
+            Chmod::AfterUnmount => pair.server.fs.unmount().await.unwrap(),
+            Chmod::Server | Chmod::Peer => {}
+        }
+        let changer = if how == Chmod::Server { &pair.server } else { &peer };
+        changer.fs.setattr(dir, &SetAttr { permissions: Some(0o500), ..SetAttr::default() }, ROOT).await.unwrap();
+        require(fs.permissions(dir).await.unwrap().permissions == 0o500, "a permission check uses an outdated mode")
+    })
+}
+
+/// Each shipped change takes one commit of two flushes, and the server's own changes do not wait for it.
+#[must_use]
+pub fn commits_of_shipped_changes() -> Option<String> {
+    play(Fencing::Reservation, async |pair| {
+        let (server, fs, dir) = (&pair.server, &pair.requester.fs, pair.dir());
+        let flushes = || [server, &pair.requester].map(|node| node.process.flushes.load(Ordering::Relaxed));
+        for name in [b"own0", b"own1"] {
+            server.create(name).await;
+        }
+        pair.try_shipping(pair.append(b"a", ROOT)).await.0.unwrap();
+        pair.create(b"first", ROOT).await.unwrap();
+        let [before, own_before] = flushes();
+        let file = pair.create(b"upload", ROOT).await.unwrap();
+        pair.requester.write(file, Some(0), vec![1; 16_000]).await;
+        fs.fsync(file).await.unwrap();
+        fs.rename(dir, b"upload", dir, b"done", RenameMode::Replace, ROOT).await.unwrap();
+        require(flushes() == [before + 3 * 2, own_before], "a delivery does not take three commits")?;
+
+        let own_changes = async {
+            // The server has applied both shipped changes once it has flushed for the first time.
+            while flushes()[0] == before + 3 * 2 {
+                pair.sim.sleep(10).await;
+            }
+            let began = pair.sim.now();
+            server.write(server.file, None, b"c".to_vec()).await;
+            server.fs.rename(dir, b"own0", dir, b"moved", RenameMode::Replace, ROOT).await.unwrap();
+            server.fs.unlink(dir, b"own1").await.unwrap();
+            pair.sim.now() - began
+        };
+        let (appended, unlinked, waited) =
+            tokio::join!(biased; pair.append(b"b", ROOT), fs.unlink(dir, b"done"), own_changes);
+        require(appended.is_ok() && unlinked.is_ok(), "a change has failed")?;
+        require(waited == 0, "the server's own changes wait for those of a peer")
     })
 }
 

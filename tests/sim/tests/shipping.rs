@@ -1,11 +1,11 @@
 //! Shipped operations: scripted failures at each step, the rules of local calls, and the mutants that they detect.
 
-use lunfs_sim::shipping::{self, Failure, Sequence, crash_after_two_changes, fault_during_a_change};
+use lunfs_sim::shipping::{self, Chmod, Failure, Sequence, crash_after_two_changes, fault_during_a_change};
 use test_kit::witnesses::{Detector, seed_of};
 
 type Script = fn() -> Option<String>;
 
-const SCRIPTS: [(&str, Script); 16] = [
+const SCRIPTS: [(&str, Script); 22] = [
     ("crash after a lookup", shipping::crash_after_a_lookup),
     ("crash after an append was seen", || shipping::crash_after_a_change_was_seen(false)),
     ("crash after a name was seen", || shipping::crash_after_a_change_was_seen(true)),
@@ -14,6 +14,12 @@ const SCRIPTS: [(&str, Script); 16] = [
     ("order of create and overwrite", || crash_after_two_changes(Sequence::CreateAndOverwrite)),
     ("order of create and journaled append", || crash_after_two_changes(Sequence::CreateAndJournal)),
     ("unlink after a lookup", shipping::unlink_after_a_lookup),
+    ("unlink after a create", shipping::unlink_after_a_create),
+    ("chmod by the server", || shipping::chmod_of_a_served_directory(Chmod::Server)),
+    ("chmod by a peer", || shipping::chmod_of_a_served_directory(Chmod::Peer)),
+    ("chmod after a crash", || shipping::chmod_of_a_served_directory(Chmod::AfterCrash)),
+    ("chmod after an unmount", || shipping::chmod_of_a_served_directory(Chmod::AfterUnmount)),
+    ("commits of shipped changes", shipping::commits_of_shipped_changes),
     ("write into a cached hole", shipping::write_into_a_cached_hole),
     ("open for each append", shipping::open_for_each_append),
     ("the only writer", shipping::the_only_writer),

@@ -2,6 +2,7 @@
 //!
 //! - `mixed_oracle`: all I/O paths, options and commands at once, compared with a model.
 //! - `programs`: real programs such as git and PostgreSQL, each of which verifies its own work.
+//! - `round_trips`: the calls to a peer that a rename and an upload take in a served directory.
 //! - `several_nodes`: single scenarios of concurrent nodes, such as appends, renames, freezing and a kill.
 //! - `shared_load`: a random load on several nodes, with and without node failures.
 //! - `shared_programs`: programs that were written for one machine, and synchronise by locks across nodes.
@@ -9,6 +10,7 @@
 
 mod mixed_oracle;
 mod programs;
+mod round_trips;
 mod several_nodes;
 mod shared_load;
 mod shared_programs;

@@ -50,9 +50,17 @@ impl Fs {
             return Ok(None);
         }
         let change = Change::Create { name, permissions };
-        let Some(Shipped { outcome, call }) = self.ship(dir, change, caller).await? else { return Ok(None) };
+        let Some(Shipped { outcome, call, created }) = self.ship(dir, change, caller).await? else { return Ok(None) };
         let ino = InodeNo::new(outcome.ino).ok_or(FsError::Bug("a peer has created no inode"))?;
-        let attr = match self.open_created((dir, name), ino, outcome.formal).await {
+        let opened = match created {
+            Some((attr, held)) => {
+                self.volume.note_entry(ino, dir, name);
+                held.keep();
+                Ok(attr)
+            }
+            None => self.open_created((dir, name), ino, outcome.formal).await,
+        };
+        let attr = match opened {
             // Another node has already removed the file and freed it. The caller gets an equally unlinked one.
             Err(FsError::Stale) => self.tmpfile(dir, permissions, caller).await,
             opened => opened,
@@ -64,6 +72,7 @@ impl Fs {
         attr.map(Some).map_err(after_change)
     }
 
+    /// Takes the reference to a new file whose server has not had it [pinned](super::new_files).
     async fn open_created(&self, (dir, name): (InodeNo, &[u8]), ino: InodeNo, formal: u64) -> Result<Attr, FsError> {
         {
             let _held = self.volume.refs.hold(ino);

@@ -18,6 +18,8 @@
 
 mod changes;
 mod doubt;
+mod new_files;
+mod permissions;
 mod queries;
 mod requester;
 mod server;
@@ -39,6 +41,7 @@ pub(super) struct Shipping {
     requested: Slots,
     /// Those of the peers' changes that this node is executing.
     served: Slots,
+    new_files: new_files::NewFiles,
     /// Counts the changes.
     calls: AtomicU64,
 }
@@ -47,7 +50,7 @@ impl Shipping {
     /// Generations and epochs begin again in a new cluster area, so the count of a mount begins with the time.
     pub(super) fn new(now: Timestamp) -> Self {
         let calls = AtomicU64::new(now.as_ms().cast_unsigned() % (1 << (COUNT_BITS - 1)));
-        Self { requested: Slots::default(), served: Slots::default(), calls }
+        Self { requested: Slots::default(), served: Slots::default(), new_files: new_files::NewFiles::default(), calls }
     }
 }
 

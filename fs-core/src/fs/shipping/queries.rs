@@ -39,7 +39,13 @@ impl Fs {
     }
 
     pub(in crate::fs) async fn ship_getxattr(&self, ino: InodeNo, name: &[u8]) -> Result<Option<Vec<u8>>, FsError> {
-        let reply = if is_ordinary(name) { self.query(ino, Query::Getxattr(name)).await? } else { None };
+        let reply = if name == b"system.posix_acl_access" && self.lacks_acl(ino) {
+            Some(Reply::NotFound)
+        } else if is_ordinary(name) {
+            self.query(ino, Query::Getxattr(name)).await?
+        } else {
+            None
+        };
         // The kernel would cache an ACL until the next invalidation.
         if reply.is_some() && name.starts_with(b"system.") {
             self.volume.glocks.begin_invalidation(Name::inode(ino), Mode::Unlocked).taken_back().await;

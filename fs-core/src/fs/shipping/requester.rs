@@ -12,8 +12,10 @@ use crate::fs::Fs;
 use crate::glock::calls::{Delivery, Holder, Session};
 use crate::glock::routes::{Access, Server};
 use crate::glock::service::{Mode, Name};
+use crate::inode::refs::RefGuard;
 use crate::interrupt::{InterruptibleSteps, set_uninterruptible, unless_interrupted, with_call_record};
-use crate::types::{Caller, InodeNo};
+use crate::ops::glimpse;
+use crate::types::{Attr, Caller, InodeNo};
 
 /// The most offers and calls with which an operation follows a glock that moves. It then requests the glock.
 const ATTEMPTS_MAX: usize = 6;
@@ -25,6 +27,8 @@ pub(super) struct Shipped<'a> {
     pub(super) outcome: Outcome,
     /// The server, and the slot that protects the receipt. `None` if an earlier mount was the requester.
     pub(super) call: Option<(Server, SlotGuard<'a>)>,
+    /// The new file of a create, if it has been [pinned](super::new_files).
+    pub(super) created: Option<(Attr, RefGuard<'a>)>,
 }
 
 impl Fs {
@@ -157,7 +161,7 @@ impl Fs {
         if let Some(call) = inherited_call() {
             let outcome = self.resolve_inherited(call).await?;
             outdate_entries().await;
-            return Ok(outcome.map(|outcome| Shipped { outcome, call: None }));
+            return Ok(outcome.map(|outcome| Shipped { outcome, call: None, created: None }));
         }
         if volume.check_writable().is_err() || volume.is_frozen() {
             return not_shipped(ino, &change, "the volume is not writable");
@@ -181,21 +185,30 @@ impl Fs {
         };
         let began = volume.glocks.contention().now();
         let replied = self.call_server((remote, &change), send).await;
+        let created = if let Ok(Some((reply, _))) = &replied { self.adopt_created(reply) } else { None };
         outdate_entries().await;
         let Some((reply, server)) = replied? else { return Ok(None) };
         volume.glocks.contention().note_shipped(Name::inode(ino), began);
         inodes.iter().for_each(|ino| volume.glocks.routes.set_server(*ino, Some(server)));
         match reply {
-            Reply::Done(outcome) => {
+            Reply::Done(outcome) | Reply::Created { outcome, .. } => {
                 // A create has further steps, which may wait for a failed node.
                 if !matches!(change, Change::Create { .. }) {
                     set_uninterruptible(true);
                 }
-                Ok(Some(Shipped { outcome, call: Some((server, slot)) }))
+                Ok(Some(Shipped { outcome, call: Some((server, slot)), created }))
             }
             Reply::Exists => Err(FsError::Exists),
             _ => Err(FsError::NotFound),
         }
+    }
+
+    /// Takes over the reference that `send_change` has left with a [`Reply::Created`].
+    fn adopt_created(&self, reply: &Reply) -> Option<(Attr, RefGuard<'_>)> {
+        let Reply::Created { outcome, stat } = reply else { return None };
+        let ino = InodeNo::new(outcome.ino)?;
+        let held = self.volume.refs.adopt(ino);
+        Some((glimpse::decode(stat, ino, self.block_size_bytes())?.attr, held))
     }
 
     /// The server refuses a slot that its block size does not provide.
@@ -220,6 +233,7 @@ impl Fs {
             return Ok(Reply::Refused);
         }
         let request = Request::Change { ino, id, caller, change }.encode();
+        let expected = matches!(change, Change::Create { .. }).then(|| self.expect_file(id));
         trace_call(server.session, Name::inode(ino), &change);
         // While the session exists, the change can still take effect. A killed process must keep its file locks until
         // then.
@@ -235,6 +249,7 @@ impl Fs {
         tracing::debug!(lock = %Name::inode(ino), call = %change, %reply, "call returned");
         let reply = match reply {
             Reply::Moved | Reply::Refused | Reply::NotFound | Reply::Exists | Reply::Done(_) => reply,
+            Reply::Created { outcome, .. } if expected.is_some_and(|file| file.take(outcome.ino)) => reply,
             _ if mutant!(ReceiptIgnored) => Reply::Moved,
             _ => match self.find_receipt(server.jid, id).await.map_err(after_change)? {
                 Finding::Applied(outcome) => Reply::Done(outcome),
@@ -242,7 +257,7 @@ impl Fs {
                 Finding::Absent | Finding::Reused => Reply::Moved,
             },
         };
-        if !matches!(reply, Reply::Done(_)) {
+        if !matches!(reply, Reply::Done(_) | Reply::Created { .. }) {
             with_call_record(|record| record.clear());
         }
         Ok(reply)

@@ -6,6 +6,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use futures_util::StreamExt;
+use futures_util::future::join;
 
 use super::wire::{Change, DATA_BYTES_MAX, ENTRIES_MAX, Query, Reply, Request};
 use super::{node_id, semantics_of};
@@ -16,6 +17,7 @@ use crate::fs::Fs;
 use crate::glock::calls::IncomingCall;
 use crate::glock::served::{self, ServedChange};
 use crate::glock::service::{Mode, Name};
+use crate::inode::refs::RefGuard;
 use crate::interrupt::with_lock_timeout;
 use crate::journal::entries::EntryHash;
 use crate::ops::create::New;
@@ -23,7 +25,7 @@ use crate::ops::lookup::{check_directory, check_target, find};
 use crate::ops::rename::EntryLocation;
 use crate::ops::{self, glimpse};
 use crate::prefetch::scan;
-use crate::types::{Caller, DirEntry, FileKind, InodeNo, RenameMode, WriteFlags};
+use crate::types::{Attr, Caller, DirEntry, FileKind, InodeNo, RenameMode, WriteFlags};
 
 /// The most calls that run at once. Further ones wait in the channel, which has its own limit.
 const CALLS_MAX: usize = 64;
@@ -66,6 +68,7 @@ impl Fs {
             Request::Query { ino, query } => self.answer(ino, query).await,
             Request::Change { ino, id, caller, change } => return self.apply(call, (ino, change), id, caller).await,
             Request::Receipt { jid, id } => self.show_receipt(&**call, jid, id).await,
+            Request::Pin { ino, id } => self.bounded(self.pin_new_file(ino, id)).await,
         };
         self.reply_or_refusal(result)
     }
@@ -87,7 +90,7 @@ impl Fs {
     }
 
     /// Runs `operation` with a timeout on each of its lock waits.
-    async fn bounded<T>(&self, operation: impl Future<Output = Result<T, FsError>>) -> Result<T, FsError> {
+    pub(super) async fn bounded<T>(&self, operation: impl Future<Output = Result<T, FsError>>) -> Result<T, FsError> {
         with_lock_timeout(&self.volume.env, LOCK_TIMEOUT, operation).await?.ok_or_else(|| {
             tracing::debug!(reason = "a glock was not granted in time", "call refused");
             FsError::Unanswered
@@ -151,6 +154,7 @@ impl Fs {
                 let transaction = if dinode.kind == FileKind::Directory { 0 } else { guard.served_transaction() };
                 (Reply::Bytes(glimpse::encode(volume, &dinode)), transaction)
             }
+            Query::Delegate => (self.delegate(ino).await?, 0),
             Query::Getxattr(name) => {
                 let reply = match ops::xattrs::getxattr(volume, ino, name).await {
                     Ok(value) if value.len() > DATA_BYTES_MAX => refuse("the value is too long"),
@@ -247,36 +251,58 @@ impl Fs {
         let attempts = self.bounded(volume.restart_if_contended(|| Box::pin(self.run_shipped(ino, change, caller))));
         let result = served::serving(&served, pin!(attempts)).await;
         let Some(outcome) = served.outcome.get() else {
-            return self.reply_or_refusal(self.confirm_failure(&inodes, result).await);
+            return self.reply_or_refusal(self.confirm_failure(&inodes, result.map(drop)).await);
         };
         self.handle_error(&result);
         let Some(&transaction) = served.transaction.get() else { return Reply::Unknown };
-        let committed =
-            volume.journal.flush_in_group(if mutant!(ShippedChangeBeforeCommit) { 0 } else { transaction }).await;
-        volume.glocks.end_served_commit(transaction, committed.is_ok());
-        self.handle_error(&committed);
-        if committed.is_ok() { Reply::Done(*outcome) } else { Reply::Unknown }
+        let pinned_file = async {
+            let (attr, _held) = result.ok().flatten()?;
+            self.has_requester_pinned(&**call, attr.ino, id).await.then_some(attr)
+        };
+        match join(self.commit_served(transaction), pinned_file).await {
+            (false, _) => Reply::Unknown,
+            (true, None) => Reply::Done(*outcome),
+            (true, Some(attr)) => {
+                Reply::Created { outcome: *outcome, stat: glimpse::encode_attr(outcome.formal, &attr) }
+            }
+        }
     }
 
-    async fn run_shipped(&self, ino: InodeNo, change: Change<'_>, caller: Caller) -> Result<(), FsError> {
+    /// Returns whether the commit has succeeded.
+    async fn commit_served(&self, transaction: u64) -> bool {
+        let awaited = if mutant!(ShippedChangeBeforeCommit) { 0 } else { transaction };
+        let committed = self.volume.journal.flush_in_group(awaited).await;
+        self.volume.glocks.end_served_commit(transaction, committed.is_ok());
+        self.handle_error(&committed);
+        committed.is_ok()
+    }
+
+    /// Returns the new file of a create, with its reference.
+    async fn run_shipped(
+        &self,
+        ino: InodeNo,
+        change: Change<'_>,
+        caller: Caller,
+    ) -> Result<Option<(Attr, RefGuard<'_>)>, FsError> {
         let volume = &self.volume;
         match change {
             Change::Write { offset, data } => {
                 let flags = WriteFlags { append: offset.is_none(), ..WriteFlags::default() };
-                ops::data::write(volume, ino, offset.unwrap_or(0), data, flags, caller).await.map(drop)
+                ops::data::write(volume, ino, offset.unwrap_or(0), data, flags, caller).await?;
             }
             Change::Create { name, permissions } => {
                 let new = New::Node { kind: FileKind::Regular, rdev: (0, 0) };
-                self.forget(ops::create::create(volume, ino, name, permissions, caller, new).await?.ino, 1);
-                Ok(())
+                let attr = ops::create::create(volume, ino, name, permissions, caller, new).await?;
+                return Ok(Some((attr, volume.refs.adopt(attr.ino))));
             }
-            Change::Unlink { name } => ops::unlink::unlink(volume, ino, name).await,
+            Change::Unlink { name } => ops::unlink::unlink(volume, ino, name).await?,
             Change::Rename { from, name, new_name, replaces, .. } => {
                 let (from, to) = (EntryLocation { dir: from, name }, EntryLocation { dir: ino, name: new_name });
                 let mode = if replaces { RenameMode::Replace } else { RenameMode::NoReplace };
-                ops::rename::rename(volume, from, to, mode, caller).await
+                ops::rename::rename(volume, from, to, mode, caller).await?;
             }
         }
+        Ok(None)
     }
 
     /// The reply to a change that has had no effect. The directory entries that have made it fail are durable first.

@@ -42,16 +42,25 @@ pub(super) enum Request<'a> {
         jid: u32,
         id: CallId,
     },
+    /// Asks the requester of the create `id` to take the iopen glock of the new file.
+    Pin {
+        ino: InodeNo,
+        id: CallId,
+    },
 }
 
 /// An operation that may be repeated.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Query<'a> {
     Getattr,
+    /// As `Getattr`, with a delegation.
+    Delegate,
     Getxattr(&'a [u8]),
     Lookup(&'a [u8]),
     Links(Vec<&'a [u8]>),
-    Readdir { after: u64 },
+    Readdir {
+        after: u64,
+    },
     Sync,
 }
 
@@ -82,7 +91,9 @@ pub(super) enum Change<'a> {
 impl Request<'_> {
     pub(super) const fn inode(&self) -> Option<InodeNo> {
         match *self {
-            Self::Offer { ino, .. } | Self::Query { ino, .. } | Self::Change { ino, .. } => Some(ino),
+            Self::Offer { ino, .. } | Self::Query { ino, .. } | Self::Change { ino, .. } | Self::Pin { ino, .. } => {
+                Some(ino)
+            }
             Self::Receipt { .. } => None,
         }
     }
@@ -110,6 +121,11 @@ pub(super) enum Reply {
     NotFound,
     Exists,
     Done(Outcome),
+    /// As `Done`, for a create whose requester has replied to [`Request::Pin`] in time.
+    Created {
+        outcome: Outcome,
+        stat: Vec<u8>,
+    },
     Accepted {
         jid: u32,
     },
@@ -134,6 +150,7 @@ impl Display for Request<'_> {
             Self::Query { query, .. } => query.fmt(f),
             Self::Change { change, .. } => change.fmt(f),
             Self::Receipt { .. } => f.write_str("receipt"),
+            Self::Pin { .. } => f.write_str("pin"),
         }
     }
 }
@@ -142,6 +159,7 @@ impl Display for Query<'_> {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
         match self {
             Self::Getattr => f.write_str("getattr"),
+            Self::Delegate => f.write_str("delegate"),
             Self::Getxattr(name) => write!(f, r#"getxattr("{}")"#, name.escape_ascii()),
             Self::Lookup(name) => write!(f, r#"lookup("{}")"#, name.escape_ascii()),
             Self::Links(names) => write!(f, "compare({} dentries)", names.len()),
@@ -173,6 +191,7 @@ impl Display for Reply {
             Self::NotFound => "not-found",
             Self::Exists => "exists",
             Self::Accepted { .. } => "accepted",
+            Self::Created { .. } => "created",
             Self::Done(_) | Self::Bytes(_) | Self::Entry { .. } | Self::Links(_) | Self::Entries { .. } => "done",
         })
     }
@@ -192,6 +211,8 @@ mod kind {
     pub(super) const CREATE: u8 = 10;
     pub(super) const UNLINK: u8 = 11;
     pub(super) const RENAME: u8 = 12;
+    pub(super) const DELEGATE: u8 = 13;
+    pub(super) const PIN: u8 = 14;
 
     pub(super) const MOVED: u8 = 64;
     pub(super) const UNKNOWN: u8 = 66;
@@ -203,6 +224,7 @@ mod kind {
     pub(super) const ENTRY: u8 = 72;
     pub(super) const TARGETS: u8 = 73;
     pub(super) const ENTRIES: u8 = 74;
+    pub(super) const CREATED: u8 = 75;
 }
 
 /// Stands for a number that is absent.
@@ -266,7 +288,9 @@ impl Request<'_> {
         match *self {
             Self::Offer { ino, semantics } => encode(kind::OFFER, &[ino.get(), semantics], &[]),
             Self::Receipt { jid, id } => encode(kind::RECEIPT, &[&[jid.into()][..], &id_numbers(id)].concat(), &[]),
+            Self::Pin { ino, id } => encode(kind::PIN, &[&[ino.get()][..], &id_numbers(id)].concat(), &[]),
             Self::Query { ino, ref query } => match query {
+                Query::Delegate => encode(kind::DELEGATE, &[ino.get()], &[]),
                 Query::Getattr => encode(kind::GETATTR, &[ino.get()], &[]),
                 Query::Getxattr(name) => encode(kind::GETXATTR, &[ino.get()], &[name]),
                 Query::Lookup(name) => encode(kind::LOOKUP, &[ino.get()], &[name]),
@@ -302,7 +326,9 @@ impl Request<'_> {
             (kind::RECEIPT, id, []) => {
                 Some(Request::Receipt { jid: first.try_into().ok()?, id: id_from(id.try_into().ok()?)? })
             }
+            (kind::PIN, id, []) => Some(Request::Pin { ino: InodeNo::new(first)?, id: id_from(id.try_into().ok()?)? }),
             (kind::GETATTR, [], []) => query(Query::Getattr),
+            (kind::DELEGATE, [], []) => query(Query::Delegate),
             (kind::GETXATTR, [], &[name]) => query(Query::Getxattr(name)),
             (kind::LOOKUP, [], &[name]) => query(Query::Lookup(name)),
             (kind::LINKS, [], names) => query(Query::Links(names.to_vec())),
@@ -348,6 +374,7 @@ impl Reply {
             Self::NotFound => encode(kind::NOT_FOUND, &[], &[]),
             Self::Exists => encode(kind::EXISTS, &[], &[]),
             Self::Done(outcome) => encode(kind::DONE, &[outcome.ino, outcome.formal], &[]),
+            Self::Created { outcome, stat } => encode(kind::CREATED, &[outcome.ino, outcome.formal], &[stat]),
             Self::Accepted { jid } => encode(kind::ACCEPTED, &[u64::from(*jid)], &[]),
             Self::Bytes(bytes) => encode(kind::BYTES, &[], &[bytes]),
             Self::Entry { link, stat } => encode(kind::ENTRY, &link_numbers(Some(*link)), &[stat]),
@@ -376,6 +403,9 @@ impl Reply {
             (kind::NOT_FOUND, [], []) => Self::NotFound,
             (kind::EXISTS, [], []) => Self::Exists,
             (kind::DONE, &[ino, formal], []) => Self::Done(Outcome { ino, formal }),
+            (kind::CREATED, &[ino, formal], [stat]) => {
+                Self::Created { outcome: Outcome { ino, formal }, stat: stat.to_vec() }
+            }
             (kind::ACCEPTED, &[jid], []) => Self::Accepted { jid: jid.try_into().ok()? },
             (kind::BYTES, [], [bytes]) => Self::Bytes(bytes.to_vec()),
             (kind::ENTRY, link, [stat]) => Self::Entry { link: link_from(link.try_into().ok()?)?, stat: stat.to_vec() },
@@ -415,16 +445,18 @@ mod tests {
         ];
         let queries = [
             Query::Getattr,
+            Query::Delegate,
             Query::Getxattr(name),
             Query::Lookup(name),
             Query::Links(vec![name; ENTRIES_MAX]),
             Query::Readdir { after: 9 },
             Query::Sync,
         ];
-        let requests = [Request::Offer { ino, semantics: 5 }, Request::Receipt { jid: 3, id }]
-            .into_iter()
-            .chain(changes.map(|change| Request::Change { ino, id, caller, change }))
-            .chain(queries.map(|query| Request::Query { ino, query }));
+        let requests =
+            [Request::Offer { ino, semantics: 5 }, Request::Receipt { jid: 3, id }, Request::Pin { ino, id }]
+                .into_iter()
+                .chain(changes.map(|change| Request::Change { ino, id, caller, change }))
+                .chain(queries.map(|query| Request::Query { ino, query }));
         for request in requests {
             let bytes = request.encode();
             assert!(bytes.len() <= MESSAGE_BYTES_MAX);
@@ -439,6 +471,7 @@ mod tests {
             Reply::NotFound,
             Reply::Exists,
             Reply::Done(Outcome { ino: 1, formal: 2 }),
+            Reply::Created { outcome: Outcome { ino: 1, formal: 2 }, stat: vec![1; 96] },
             Reply::Accepted { jid: 3 },
             Reply::Bytes(data),
             Reply::Entry { link, stat: Vec::new() },
@@ -454,7 +487,7 @@ mod tests {
     proptest! {
         #[test]
         fn arbitrary_messages_are_rejected_or_round_trip(
-            kind in prop_oneof![0..14_u8, 63..76_u8],
+            kind in prop_oneof![0..16_u8, 63..77_u8],
             numbers in prop::collection::vec(prop_oneof![0..20_u64, any::<u64>(), Just(NONE)], 0..11),
             strings in prop::collection::vec(prop::collection::vec(any::<u8>(), 0..4), 0..3),
             cut in 0..3_usize,

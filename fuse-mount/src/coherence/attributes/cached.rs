@@ -40,6 +40,9 @@ pub(crate) struct CachedAttributes {
     /// The last report, if it was read after every other reply. The reply to a probe repeats it, because asking the
     /// peer that holds the glock again would force a demotion.
     pub(super) latest: Option<Box<Attr>>,
+    pub(super) is_directory: bool,
+    /// The last reply is that of a shipped create. These are its thread and its attributes.
+    pub(super) created: Option<Box<(u32, Attr)>>,
 }
 
 impl CachedAttributes {
@@ -74,6 +77,7 @@ impl CachedAttributes {
     pub(crate) fn count_reply(&mut self) {
         self.replies += 1;
         self.latest = None;
+        self.created = None;
     }
 }
 

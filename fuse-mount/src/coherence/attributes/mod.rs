@@ -7,6 +7,7 @@
 //! | Replies that the kernel may discard, and those that it always applies | `reports`, `updates` |
 //! | The wait until the kernel has the current size, mode and owner | `barrier` |
 //! | Calls in which the kernel acts on outdated values | `reads`, `growth`, `failed_writes`, `owners` |
+//! | Requests that need only mode and owner | `permission_checks` |
 
 mod barrier;
 mod cached;
@@ -14,6 +15,7 @@ mod failed_writes;
 mod growth;
 mod invalidation;
 mod owners;
+mod permission_checks;
 mod reads;
 mod reports;
 mod size;

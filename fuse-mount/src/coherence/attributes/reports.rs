@@ -73,8 +73,11 @@ impl KernelCache {
             barrier: Weak::new(),
             replies: 0,
             latest: None,
+            is_directory: false,
+            created: None,
         });
         cached.count_reply();
+        cached.is_directory = attr.kind == FileKind::Directory;
         // The kernel's root inode has generation 0.
         cached.generation = if node == FuseNodeId::ROOT { 0 } else { attr.generation };
         cached.is_owner_exact &= cached.owner == owner;

@@ -137,6 +137,10 @@ impl Kernel for Linux {
         self.spawn_call(move |_| caller::is_in_stat(thread))
     }
 
+    fn only_checks_permissions(&self, thread: u32) -> KernelCall<bool> {
+        self.spawn_call(move |_| caller::only_checks_permissions(thread))
+    }
+
     fn is_in_rename(&self, thread: u32) -> KernelCall<Option<bool>> {
         self.spawn_call(move |_| caller::is_in_rename(thread))
     }

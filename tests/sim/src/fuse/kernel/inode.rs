@@ -196,7 +196,7 @@ impl Thread {
     pub(super) async fn check_access(&self, inode: &Arc<Inode>) -> Result<(), Errno> {
         let is_allowed = || self.caller.uid == 0 || inode.attributes().is_none_or(|attr| attr.permissions & 0o4 != 0);
         if !self.kernel.is_valid(inode, fields::PERMISSIONS) || !is_allowed() {
-            self.getattr(inode, None).await?;
+            Self { is_checking: true, ..self.clone() }.getattr(inode, None).await?;
         }
         if is_allowed() { Ok(()) } else { Err(EACCES) }
     }

@@ -127,6 +127,8 @@ pub(super) struct Kernel {
     write_buffers: Mutex<BTreeMap<u32, (u64, Vec<u8>)>>,
     /// The threads of the probes that wait for an inode lock.
     waiting_probes: Mutex<BTreeSet<u32>>,
+    /// Whether the last request of each thread has come from a permission check.
+    checkers: Mutex<BTreeMap<u32, bool>>,
     /// Whether the last request of each thread has come from a rename.
     renamers: Mutex<BTreeMap<u32, bool>>,
     /// The threads whose read(2) waits for a page.
@@ -172,6 +174,7 @@ impl Kernel {
             mapped_buffers: Mutex::default(),
             write_buffers: Mutex::default(),
             waiting_probes: Mutex::default(),
+            checkers: Mutex::default(),
             renamers: Mutex::default(),
             readers: Mutex::default(),
             appliers: Mutex::default(),
@@ -222,6 +225,7 @@ impl Kernel {
             may_have_changed: Arc::default(),
             caller,
             is_repeating: false,
+            is_checking: false,
             is_renaming: false,
             is_splicing: false,
             delays: (0, 0),
@@ -326,6 +330,7 @@ pub(super) struct Thread {
     pub(super) caller: Caller,
     /// The thread repeats a call that has failed with ESTALE, and trusts no dentry.
     is_repeating: bool,
+    is_checking: bool,
     is_renaming: bool,
     /// Its writes have no buffer that the daemon can read, as with splice(2).
     is_splicing: bool,

@@ -246,6 +246,12 @@ impl simulation::Kernel for Connection {
         or_default(self.call(FuseNodeId::ROOT, async move |kernel, _| kernel.readers.lock().contains(&thread)))
     }
 
+    /// The daemon recognises only some of these checks on a real kernel.
+    fn only_checks_permissions(&self, thread: u32) -> KernelCall<bool> {
+        let is_checking = async move |kernel: Arc<Kernel>, _| kernel.checkers.lock().get(&thread) == Some(&true);
+        or_default(self.call(FuseNodeId::ROOT, is_checking))
+    }
+
     fn is_in_rename(&self, thread: u32) -> KernelCall<Option<bool>> {
         or_default(self.call(FuseNodeId::ROOT, async move |kernel, _| kernel.renamers.lock().get(&thread).copied()))
     }

@@ -168,6 +168,7 @@ impl Thread {
         self.pause(self.delays.0).await;
         let (is_change, refuser) =
             (request.is_change(), self.kernel.ledger.is_refusing().then(|| self.kernel.daemon().pid));
+        self.kernel.checkers.lock().insert(self.id, self.is_checking);
         self.kernel.renamers.lock().insert(self.id, self.is_renaming);
         let (reply, daemon) = self.kernel.submit(self.id, self.caller, request).await;
         let is_refused = reply.is_err() && refuser == Some(daemon) && self.kernel.ledger.is_refusing();
