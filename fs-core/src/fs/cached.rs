@@ -1,5 +1,7 @@
 //! Provides the operations for a host that caches dentries and pages under this node's glocks.
 
+use futures_util::future::BoxFuture;
+
 use super::{Fs, OpFuture, ReadData};
 use crate::atime::AtimePolicy;
 use crate::glock::service::Name;
@@ -39,6 +41,18 @@ impl Fs {
     #[doc(hidden)]
     pub fn announce_change(&self, ino: InodeNo) {
         self.volume.glocks.announce_change(Name::inode(ino));
+    }
+
+    /// Announces that a peer has got a file lock of the inode from this node, and so is about to request its glock.
+    #[doc(hidden)]
+    pub fn expect_request(&self, ino: InodeNo) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            // A freeze or an unmount writes everything back, and waits for the permit.
+            let Some(_permit) = self.volume.gate.try_pass().filter(|_| !*self.stopped.borrow()) else { return };
+            if let Err(error) = crate::peers::inode::write_back_early(&self.volume, ino).await {
+                self.volume.disk.health.withdraw(&error);
+            }
+        })
     }
 
     /// As [`Fs::read`], for another kind of reader.

@@ -293,6 +293,7 @@ struct GlockUsage {
     worked_at: Duration,
     is_working: bool,
     has_holders: bool,
+    is_demoting: bool,
     is_upgraded_early: bool,
 }
 
@@ -305,6 +306,7 @@ impl GlockUsage {
             worked_at: state.worked_at,
             is_working: state.working > 0,
             has_holders: !state.admits(Mode::Exclusive),
+            is_demoting: state.is_demoting,
             is_upgraded_early: state.is_upgraded_early,
         }
     }
@@ -316,6 +318,7 @@ enum HoldEnd {
     NoTurn,
     NoCredit,
     TurnOver,
+    WrittenBack,
     Idle,
 }
 
@@ -325,6 +328,7 @@ impl HoldEnd {
             Self::NoTurn => "no turn with a collision",
             Self::NoCredit => "earlier deferrals were in vain",
             Self::TurnOver => "the turn is over",
+            Self::WrittenBack => "the peer has the file lock",
             Self::Idle => "the node is idle",
         }
     }
@@ -357,6 +361,11 @@ impl Glocks {
                 history.upgrades = 0;
             }
         });
+    }
+
+    /// Whether the next read of `name` is to request the glock for an announced change.
+    pub(crate) fn is_change_announced(&self, name: Name) -> bool {
+        self.hold_policy.update(name, |history| history.is_change_announced) == Some(true)
     }
 
     /// Records that an operation needs `second` while it holds `first`. Work on `second`, and the wait for it, then
@@ -404,6 +413,9 @@ impl Glocks {
             // The demote request can overtake the operation that has just been granted the glock.
             let turn = self.hold_policy.turn_times(name, usage.has_holders.then_some(requested_at));
             let Some(turn) = turn else { break (usage, HoldEnd::NoTurn) };
+            if usage.is_demoting {
+                break (usage, HoldEnd::WrittenBack);
+            }
             if !has_credit && !usage.is_upgraded_early {
                 break (usage, HoldEnd::NoCredit);
             }

@@ -24,7 +24,7 @@ pub(super) struct GlockState {
     pub(super) is_conversion_refused: bool,
     pub(super) shared_holders: usize,
     pub(super) has_exclusive_holder: bool,
-    /// That holder is a demotion, which changes no attribute.
+    /// That holder is a demotion or writes back for one, and so changes no attribute.
     pub(super) is_demoting: bool,
     /// The grant came with a payload. A demotion clears this, unless it converts an unused early upgrade down to
     /// shared.

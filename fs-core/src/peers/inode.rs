@@ -55,6 +55,23 @@ pub(super) async fn write_back(
     Ok(payload::encode(&sent))
 }
 
+/// Does the writes for a demotion before the peer's request arrives, if the node has recently got the glock from a
+/// peer and has changed the inode since. The node keeps the glock, so a wrong guess costs only those writes.
+pub(crate) async fn write_back_early(volume: &Volume, ino: InodeNo) -> Result<(), FsError> {
+    let (glocks, name) = (&volume.glocks, Name::inode(ino));
+    if !glocks.is_held_for_changes(name) || !glocks.wants_payload(name) {
+        return Ok(());
+    }
+    let lock = glocks.lock_locally(name).await?;
+    if lock.granted() == Mode::Exclusive {
+        tracing::debug!(lock = %name, reason = "a peer has the file lock", "writing back early");
+        lock.begin_demotion();
+        volume.journal.sync_if_shared_memory(ino).await?;
+        write_back(volume, ino, &lock, Mode::Shared).await?;
+    }
+    Ok(())
+}
+
 /// Restores the dinode checksums that earlier holders have left to this node. It may wait for peers.
 pub(crate) async fn restore_checksums(volume: &Volume) -> Result<(), FsError> {
     for ino in volume.glocks.missing_checksums() {

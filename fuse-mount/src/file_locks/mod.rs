@@ -21,10 +21,11 @@ mod wait_limits;
 mod witness;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use dlm::{Class, LockId, Mode, Output, RangeAnswer, Refusal, RequestFlags, ResourceName};
+use fs_core::fs::Fs;
 use fs_core::types::fast::HashMap;
 use node::runtime::Gate;
 use node::runtime::member::Member;
@@ -65,6 +66,8 @@ pub(crate) struct FileLocks {
     releases: Releases,
     /// For each incarnation of this node, the lock through which peers reach [`Releases`].
     beacons: Mutex<BTreeMap<dlm::NodeId, Arc<OnceCell<LockId>>>>,
+    /// Learns when a flock(2) lock passes to a peer. It is weak, because the filesystem's lock service refers to this.
+    fs: OnceLock<Weak<Fs>>,
     pub(crate) grace: Grace,
     pub(crate) witness: Arc<Witness>,
 }
@@ -154,11 +157,13 @@ impl FileLocks {
             replies: Mutex::default(),
             releases,
             beacons: Mutex::default(),
+            fs: OnceLock::new(),
             grace,
         })
     }
 
-    pub(crate) fn connect(&self, kernel: Arc<dyn Kernel>) {
+    pub(crate) fn connect(&self, kernel: Arc<dyn Kernel>, fs: &Arc<Fs>) {
+        self.fs.set(Arc::downgrade(fs)).ok();
         self.releases.kernel.set(kernel).ok();
     }
 

@@ -9,11 +9,12 @@
 //! The file's glock then stays too, and moving that costs far more than moving this lock.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use cluster::id::Tick;
 use dlm::{Input, LockId, Mode, RequestFlags};
+use fs_core::addr::InodeNo;
 use futures_util::StreamExt;
 use tokio::sync::Notify;
 
@@ -163,6 +164,7 @@ impl FileLocks {
         match node_flock.grant {
             Some((lock, _)) if node_flock.holders.is_empty() => {
                 node_flock.grant = None;
+                self.prepare_glock(lock);
                 self.unlock(lock);
             }
             Some((lock, true)) if !node_flock.is_held_exclusively => {
@@ -176,6 +178,14 @@ impl FileLocks {
             _ => return false,
         }
         true
+    }
+
+    /// If `lock` is about to pass to a peer, starts the writes that the file's glock needs before it can follow.
+    fn prepare_glock(&self, lock: LockId) {
+        let Some(&(file, true)) = self.replies.lock().flocks.get(&lock) else { return };
+        if let Some((fs, ino)) = self.fs.get().and_then(Weak::upgrade).zip(InodeNo::new(file.0)) {
+            self.clock.spawn(async move { fs.expect_request(ino).await });
+        }
     }
 
     pub(super) fn reduce_flock(&self, entry: &LockedFile) -> bool {

@@ -93,7 +93,7 @@ impl Handlers {
     /// Called before the first request.
     pub(crate) fn connect(&self, kernel: Arc<dyn Kernel>) {
         if let Some(locks) = &self.file_locks {
-            locks.connect(Arc::clone(&kernel));
+            locks.connect(Arc::clone(&kernel), &self.fs);
         }
         self.coherence.connect(kernel);
     }

@@ -71,6 +71,9 @@ impl Fs {
                 if !glocks.is_lease_valid() || glocks.is_cut_off() {
                     return not_shipped(*ino, call, "no lease, or cut off from peers");
                 }
+                if glocks.is_change_announced(Name::inode(*ino)) {
+                    return not_shipped(*ino, call, "a process has locked the file");
+                }
                 return match glocks.routes.admit(inodes, access, glocks.contention().now()) {
                     Ok(()) => Ok(Some(*ino)),
                     Err(reason) => not_shipped(*ino, call, reason),
