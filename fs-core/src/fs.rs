@@ -16,6 +16,7 @@ use tokio::sync::watch;
 use crate::env::Env;
 use crate::error::FsError;
 use crate::glock::service::{LocalLocks, LockService};
+use crate::interrupt::with_lock_timeout;
 use crate::mount;
 use crate::ops;
 use crate::ops::create::New;
@@ -147,9 +148,8 @@ impl Fs {
         boxed(move || async move {
             if self.seal_if_frozen_elsewhere().await {
                 // The freeze has written everything and closed the journal. Orphans are left to the other nodes.
-                self.checked(self.volume.glocks.recall_all_delegations().await).await?;
-                self.stop_demoting.notify_one();
-                self.volume.glocks.demote_all();
+                self.checked(Ok(())).await?;
+                self.release_glocks().await;
                 return Ok(());
             }
             self.end_freezing();
@@ -165,7 +165,6 @@ impl Fs {
             // Background work that continued after the glocks are demoted would acquire one and never demote it.
             let _background = self.background_running.lock().await;
             let _settling = self.volume.settling.lock().await;
-            self.volume.glocks.recall_all_delegations().await?;
             let unmounted = mount::unmount(&self.volume).await;
             // A read-only mount has nothing left to write, so it needs no valid lease to unmount.
             if self.volume.is_read_only() {
@@ -174,10 +173,18 @@ impl Fs {
             } else {
                 self.checked(unmounted).await?;
             }
-            self.stop_demoting.notify_one();
-            self.volume.glocks.demote_all();
+            self.release_glocks().await;
             Ok(())
         })
+    }
+
+    /// The last step of an unmount.
+    async fn release_glocks(&self) {
+        let recall = self.volume.glocks.recall_all_delegations();
+        // If a failed peer blocks a recall, the node keeps that directory's glock until it leaves the cluster.
+        with_lock_timeout(&self.volume.env, mount::clean::LOCK_TIMEOUT, recall).await.ok();
+        self.stop_demoting.notify_one();
+        self.volume.glocks.demote_all();
     }
 
     /// If a peer has frozen the volume, closes the freeze barrier permanently: this node then makes no further change,

@@ -9,12 +9,13 @@
 //!   the permissions, and before it unlocks the directory's glock. No other node therefore needs to know of them.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use parking_lot::Mutex;
 
 use super::Glocks;
-use super::hold::CONTENDED_MAX;
-use super::service::{Mode, Name};
+use super::hold::{CONTENDED_FOR, CONTENDED_MAX};
+use super::service::{Kind, Mode, Name};
 use crate::bounded::BoundedMap;
 use crate::error::FsError;
 use crate::format::block_size::BlockSize;
@@ -53,6 +54,7 @@ pub(crate) struct Delegation {
     /// `None` if the server has refused, as those of release 0.4.0 do.
     pub(crate) attr: Option<Attr>,
     pub(crate) has_xattrs: bool,
+    pub(crate) received_at: Duration,
 }
 
 pub(super) struct Delegations {
@@ -92,12 +94,18 @@ impl Glocks {
         })
     }
 
+    /// Whether `name` is the glock of a directory whose delegations this node has not recalled.
+    pub(super) fn has_delegations(&self, name: Name) -> bool {
+        let ino = InodeNo::new(name.number).filter(|_| name.kind == Kind::Inode);
+        ino.is_some_and(|ino| self.delegations.issued.lock().contains_key(&ino))
+    }
+
     /// Ends the peers' delegations of `ino`. The caller keeps further ones from being issued meanwhile.
     ///
     /// # Errors
     /// Those of the lock service.
     pub(crate) async fn recall_delegations(&self, ino: InodeNo) -> Result<(), FsError> {
-        if self.delegations.issued.lock().contains_key(&ino) {
+        if self.has_delegations(Name::inode(ino)) {
             tracing::debug!(inode = %ino, "recalling delegations");
             Box::pin(self.lock(Name::delegation(ino), Mode::Exclusive)).await?.demote(Mode::Unlocked);
             self.delegations.issued.lock().remove(&ino);
@@ -129,6 +137,9 @@ impl Glocks {
         let delegation = *self.delegations.received.lock().get(ino)?;
         let is_same_epoch = self.calls()?.epoch() == delegation.epoch || mutant!(DelegationOutlivesServer);
         let is_held = self.has_held_since(Name::delegation(ino), delegation.grant_seq);
-        (is_same_epoch && is_held && self.is_lease_valid()).then_some(delegation)
+        // The cause of a refusal may have passed, and no recall would end it.
+        let has_expired =
+            delegation.attr.is_none() && self.contention().now() >= delegation.received_at + CONTENDED_FOR;
+        (is_same_epoch && is_held && !has_expired && self.is_lease_valid()).then_some(delegation)
     }
 }

@@ -454,7 +454,8 @@ impl Glocks {
         Ok(Some(guard))
     }
 
-    /// Demotes all glocks to unlocked. The caller has ended all operations and written back all changes.
+    /// Demotes all glocks to unlocked, except those of directories that still have delegations. The caller has ended
+    /// all operations and written back all changes.
     pub fn demote_all(&self) {
         let mut glocks: Vec<_> = self.table.lock().glocks.drain().map(|(_, glock)| glock).collect();
         glocks.sort_unstable_by_key(|glock| glock.name);
@@ -464,7 +465,7 @@ impl Glocks {
                 state.is_new = false;
                 std::mem::replace(&mut state.granted, Mode::Unlocked)
             };
-            if held_mode != Mode::Unlocked {
+            if held_mode != Mode::Unlocked && !self.has_delegations(glock.name) {
                 self.service.release(glock.name, Mode::Unlocked);
             }
         }

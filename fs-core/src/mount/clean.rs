@@ -13,7 +13,7 @@ use crate::stage::Stage;
 use crate::volume::Volume;
 
 /// How long to wait for each lock in a step that a peer or the next mount can do as well.
-const LOCK_TIMEOUT: Duration = Duration::from_secs(3);
+pub(crate) const LOCK_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long an unmount waits for peers to demote the iopen glock of an orphan. If they unmount too, no node would try
 /// again, so a slow reply must not count as a use.
 const LAST_ORPHAN_TIMEOUT: Duration = Duration::from_secs(1);

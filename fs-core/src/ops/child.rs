@@ -94,6 +94,8 @@ impl Below {
             volume.glocks.try_lock(name, Mode::Exclusive).await?
         };
         let Some(guard) = guard else { return Ok(None) };
+        // The transaction would do this later, while it holds a resource group too.
+        volume.glocks.recall_delegations(link.ino).await?;
         if served::is_serving() {
             // As after a demotion, the kernel's dentries of the inode may outlast their entries.
             volume.refs.mark_iopen(link.ino);

@@ -345,6 +345,7 @@ async fn lock_for_write(
     volume.note_change(ino);
     let guard = volume.glocks.lock_uncommitted(Name::inode(ino), Mode::Exclusive).await?;
     let dinode = volume.dinode(ino).await?;
+    // `overwrites` needs a regular file.
     check_regular(&dinode)?;
     if dinode.flags & flags::TRUNC_IN_PROG != 0 {
         drop(guard);

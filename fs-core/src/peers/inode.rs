@@ -56,7 +56,7 @@ pub(super) async fn write_back(
 }
 
 /// Does the writes for a demotion before the peer's request arrives, if the node has recently got the glock from a
-/// peer and has changed the inode since. The node keeps the glock, so a wrong guess costs only those writes.
+/// peer and has needed it exclusively. The node keeps the glock, so a wrong guess costs only those writes.
 pub(crate) async fn write_back_early(volume: &Volume, ino: InodeNo) -> Result<(), FsError> {
     let (glocks, name) = (&volume.glocks, Name::inode(ino));
     if !glocks.is_held_for_changes(name) || !glocks.wants_payload(name) {

@@ -335,6 +335,28 @@ pub fn chmod_of_a_served_directory(how: Chmod) -> Option<String> {
     })
 }
 
+/// The server unmounts after the failure of a requester that has a delegation and cannot be fenced.
+#[must_use]
+pub fn unmount_beside_a_failed_requester() -> Option<String> {
+    play(Fencing::None, async |pair| {
+        let peer = Node::mount(&pair.sim, 2).await;
+        pair.try_shipping(pair.create(b"new", ROOT)).await.0.unwrap();
+        pair.requester.fs.permissions(pair.dir()).await.unwrap();
+        inject(&pair.sim, Fault::Pause, 1, 600 * SECOND);
+        tokio::select! {
+            biased;
+            unmounted = pair.server.fs.unmount() => require(unmounted.is_ok(), "the unmount fails")?,
+            () = pair.sim.sleep(60 * SECOND) => return Err("the unmount waits for the failed node"),
+        }
+        let change = SetAttr { permissions: Some(0o500), ..SetAttr::default() };
+        tokio::select! {
+            biased;
+            _ = peer.fs.setattr(pair.dir(), &change, ROOT) => Err("the glock has passed on without a recall"),
+            () = pair.sim.sleep(SECOND) => Ok(()),
+        }
+    })
+}
+
 /// Each shipped change takes one commit of two flushes, and the server's own changes do not wait for it.
 #[must_use]
 pub fn commits_of_shipped_changes() -> Option<String> {

@@ -5,7 +5,7 @@ use test_kit::witnesses::{Detector, seed_of};
 
 type Script = fn() -> Option<String>;
 
-const SCRIPTS: [(&str, Script); 22] = [
+const SCRIPTS: [(&str, Script); 23] = [
     ("crash after a lookup", shipping::crash_after_a_lookup),
     ("crash after an append was seen", || shipping::crash_after_a_change_was_seen(false)),
     ("crash after a name was seen", || shipping::crash_after_a_change_was_seen(true)),
@@ -19,6 +19,7 @@ const SCRIPTS: [(&str, Script); 22] = [
     ("chmod by a peer", || shipping::chmod_of_a_served_directory(Chmod::Peer)),
     ("chmod after a crash", || shipping::chmod_of_a_served_directory(Chmod::AfterCrash)),
     ("chmod after an unmount", || shipping::chmod_of_a_served_directory(Chmod::AfterUnmount)),
+    ("unmount beside a failed requester", shipping::unmount_beside_a_failed_requester),
     ("commits of shipped changes", shipping::commits_of_shipped_changes),
     ("write into a cached hole", shipping::write_into_a_cached_hole),
     ("open for each append", shipping::open_for_each_append),

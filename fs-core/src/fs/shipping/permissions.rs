@@ -63,7 +63,8 @@ impl Fs {
         };
         let attr = glimpse::decode(&stat, dir, self.block_size_bytes()).map(|stat| stat.attr);
         let has_xattrs = !glimpse::lacks_xattrs(&stat);
-        glocks.receive_delegation(dir, Delegation { epoch, grant_seq, attr, has_xattrs });
+        let received_at = glocks.contention().now();
+        glocks.receive_delegation(dir, Delegation { epoch, grant_seq, attr, has_xattrs, received_at });
         Ok(attr)
     }
 

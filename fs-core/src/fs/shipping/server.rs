@@ -154,7 +154,7 @@ impl Fs {
                 let transaction = if dinode.kind == FileKind::Directory { 0 } else { guard.served_transaction() };
                 (Reply::Bytes(glimpse::encode(volume, &dinode)), transaction)
             }
-            Query::Delegate => (self.delegate(ino).await?, 0),
+            Query::Delegate => (self.delegate(ino).await?, journal.entry_changes.last(EntryHash::of_attributes(ino))),
             Query::Getxattr(name) => {
                 let reply = match ops::xattrs::getxattr(volume, ino, name).await {
                     Ok(value) if value.len() > DATA_BYTES_MAX => refuse("the value is too long"),

@@ -42,7 +42,7 @@ pub(super) enum Request<'a> {
         jid: u32,
         id: CallId,
     },
-    /// Asks the requester of the create `id` to take the iopen glock of the new file.
+    /// Asks the requester of the create `id` to take the iopen glock of the new file. `Exists` confirms that.
     Pin {
         ino: InodeNo,
         id: CallId,
