@@ -26,6 +26,8 @@ use super::deferred::DirectUse;
 use super::service::{Kind, Mode, Name};
 use super::{Glock, GlockGuard, Glocks};
 
+/// The run of a busy thread or turn. It exceeds the changes that one request to a mail or web server makes.
+pub(super) const BUSY_CHANGES: u8 = 16;
 /// Bounds each table of contended objects. A full table drops entries, and those that are still contended return soon.
 pub(super) const CONTENDED_MAX: usize = 4096;
 /// The most read offsets that a turn records. A poller uses few, so reads at further offsets all count as work.
@@ -244,6 +246,14 @@ impl GlockGuard<'_> {
     pub(crate) fn last_change_of_turn(&self) -> Option<Duration> {
         let state = self.glock.state.lock();
         (state.granted == Mode::Exclusive && state.has_turn && state.changes > 0).then_some(state.worked_at)
+    }
+
+    /// Whether the node's programs have together been a busy writer in that turn.
+    pub(crate) fn has_had_busy_turn(&self, write_latency: Duration) -> bool {
+        let began = self.glocks.hold_policy.update(self.name(), |history| history.turn.as_ref().map(|turn| turn.began));
+        let length = self.glocks.contention().now().saturating_sub(began.flatten().unwrap_or_default());
+        let changes = self.glock.state.lock().changes;
+        changes >= BUSY_CHANGES.into() && length <= write_latency.max(MOMENT).saturating_mul(changes)
     }
 
     /// Ends the turn, after a demotion that has taken `cost`.

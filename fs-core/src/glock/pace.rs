@@ -4,6 +4,8 @@
 //! of the time. On four nodes the two are equal for a writer that pauses for about one write latency between its
 //! changes, so a writer is busy once it has made a run of changes without such a *pause*.
 //!
+//! Threads that each pause can be busy together, which only a turn shows (`hold.rs`).
+//!
 //! Waits for peers and for file data are no pauses: a node that keeps the glocks would be spared most of them.
 
 use std::sync::OnceLock;
@@ -12,13 +14,11 @@ use std::time::Duration;
 use parking_lot::Mutex;
 
 use super::Glocks;
-use super::hold::{CONTENDED_MAX, MOMENT};
+use super::hold::{BUSY_CHANGES, CONTENDED_MAX, MOMENT};
 use super::service::Name;
 use crate::bounded::BoundedMap;
 use crate::types::InodeNo;
 
-/// The run of a busy thread. It exceeds the changes that one request to a mail or web server makes.
-const BUSY_CHANGES: u8 = 16;
 /// The run of a busy file, and that of a server's only requester. It is longer, because threads that all pause make
 /// shorter runs together by chance.
 pub(super) const RUN_MAX: u8 = 64;

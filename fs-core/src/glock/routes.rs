@@ -108,14 +108,14 @@ impl Routes {
     }
 
     /// Records a turn whose demotion has just ended, and whose last change was at `changed_at`.
-    pub(crate) fn note_turn(&self, ino: InodeNo, changed_at: Duration) {
-        tracing::debug!(inode = %ino, "turn ended; the node may ship");
+    pub(crate) fn note_turn(&self, ino: InodeNo, changed_at: Duration, was_busy: bool) {
+        tracing::debug!(inode = %ino, was_busy, "turn ended");
         let mut routes = self.0.lock();
-        let new = Route::new(changed_at);
+        let new = Route { was_busy, ..Route::new(changed_at) };
         // The last server is the best guess for the next one, and certain if only two nodes contend.
         let route = match routes.get(ino) {
             Some(&Route { is_busy, avoided_until, server, .. }) => {
-                Route { was_busy: is_busy, avoided_until, server, ..new }
+                Route { was_busy: was_busy || is_busy, avoided_until, server, ..new }
             }
             None => new,
         };
@@ -187,7 +187,7 @@ mod tests {
 
     fn after_turn() -> Routes {
         let routes = Routes::default();
-        routes.note_turn(INO, SECOND);
+        routes.note_turn(INO, SECOND, false);
         routes
     }
 
@@ -209,7 +209,16 @@ mod tests {
         routes.note_busy(INO);
         for expected in [0, 0, 1000] {
             assert_eq!(admitted(&routes, Access::Change, 1), expected);
-            routes.note_turn(INO, SECOND);
+            routes.note_turn(INO, SECOND, false);
+        }
+    }
+
+    #[test]
+    fn a_busy_turn_is_followed_by_another() {
+        let routes = Routes::default();
+        for (was_busy, expected) in [(true, 0), (true, 0), (false, 1000)] {
+            routes.note_turn(INO, SECOND, was_busy);
+            assert_eq!(admitted(&routes, Access::Change, 1), expected);
         }
     }
 
@@ -217,7 +226,7 @@ mod tests {
     fn a_refusal_outlasts_a_turn() {
         let routes = after_turn();
         routes.note_refusal(INO, 2 * SECOND);
-        routes.note_turn(INO, 2 * SECOND);
+        routes.note_turn(INO, 2 * SECOND, false);
         assert_eq!([2, 3].map(|second| admitted(&routes, Access::Change, second)), [0, 1000]);
     }
 
