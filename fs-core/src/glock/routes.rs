@@ -113,11 +113,13 @@ impl Routes {
         let mut routes = self.0.lock();
         let new = Route { was_busy, ..Route::new(changed_at) };
         // The last server is the best guess for the next one, and certain if only two nodes contend.
-        let route = match routes.get(ino) {
+        let route = match routes.get(ino).filter(|route| route.is_recent(changed_at)) {
             Some(&Route { is_busy, avoided_until, server, .. }) => {
                 Route { was_busy: was_busy || is_busy, avoided_until, server, ..new }
             }
-            None => new,
+            // One turn may be a single change of a directory that all nodes read. Shipped reads would leave its glock
+            // with one node, whose failure would then block the others.
+            None => Route { reads_left: if mutant!(EagerShipping) { READS_PER_CHANGE } else { 0 }, ..new },
         };
         routes.insert(ino, route);
     }
@@ -233,6 +235,8 @@ mod tests {
     #[test]
     fn a_node_that_mostly_reads_takes_the_glock_for_its_reads() {
         let routes = after_turn();
+        assert_eq!(admitted(&routes, Access::Read, 1), 0);
+        routes.note_turn(INO, SECOND, false);
         assert_eq!(admitted(&routes, Access::Read, 1), 16);
         assert_eq!(admitted(&routes, Access::Change, 1), 1000);
         assert_eq!(admitted(&routes, Access::Read, 1), 32);
