@@ -25,6 +25,7 @@ class Model:
 
 MODELS = {
     "slow": Model(2000, 500, 60, takeover_s=15, restart_s=3, commit_s=2),
+    "medium": Model(2000, 1000, 60, takeover_s=15, restart_s=3, commit_s=2),
     "fast": Model(1000, 3000, 125, takeover_s=12, restart_s=2, commit_s=1),
 }
 
