@@ -43,11 +43,13 @@ fn a_target_without_preempt_and_abort_fences_by_preempt() {
 
 #[test]
 fn only_lio_is_not_asked_to_abort_commands() {
-    let page = |company: [u8; 4]| [&[0, 0x83, 0, 20, 1, 3, 0, 16][..], &company, &[0x77; 12]].concat();
-    let (lio, other) = (page([0x60, 0x01, 0x40, 0x57]), page([0x60, 0x01, 0x40, 0x67]));
+    // QNAP's company ID, and then a logical unit group or a target port group.
+    let page =
+        |kind| [&[0, 0x83, 0, 28, 1, 3, 0, 16, 0x6e, 0x84, 0x3b][..], &[6; 13], &[1, kind, 0, 4, 0, 0, 0, 0]].concat();
+    let (lio, other) = (page(0x06), page(0x15));
     for (vendor, identification, action) in [
         (b"LIO-ORG ", other.clone(), PREEMPT),
-        (b"EXAMPLE ", lio.clone(), PREEMPT),
+        (b"QNAP    ", lio.clone(), PREEMPT),
         (b"EXAMPLE ", other, PREEMPT_AND_ABORT),
         (b"EXAMPLE ", lio[..10].to_vec(), PREEMPT_AND_ABORT),
         (b"EXAMPLE ", Vec::new(), PREEMPT_AND_ABORT),

@@ -7,13 +7,12 @@ use super::{Carrier, FenceError, Scsi, failed, reason, with_retry};
 
 /// Standard INQUIRY data, up to the product revision.
 const STANDARD_INQUIRY: [u8; 6] = [0x12, 0, 0, 0, 36, 0];
-/// The first 255 bytes of the Device Identification page.
-const IDENTIFICATION_INQUIRY: [u8; 6] = [0x12, 1, 0x83, 0, 255, 0];
+/// The first 1,020 bytes of the Device Identification page.
+const IDENTIFICATION_INQUIRY: [u8; 6] = [0x12, 1, 0x83, 0x03, 0xfc, 0];
 const TGT_VENDOR: &[u8] = b"IET     ";
 const LIO_VENDOR: &[u8] = b"LIO-ORG ";
-/// LIO lists its NAA designator first: the header, and the format 6 with the company ID 001405. The last half byte
-/// belongs to the serial number.
-const LIO_DESIGNATOR: u64 = 0x0103_0010_6001_4050;
+/// The designator type "logical unit group". LIO reports one for each emulated disk, and no setting removes it.
+const LOGICAL_UNIT_GROUP: u8 = 6;
 const STEP: &str = "cannot identify the target";
 
 impl<C: Carrier> Scsi<C> {
@@ -21,16 +20,14 @@ impl<C: Carrier> Scsi<C> {
         self.has_vendor(TGT_VENDOR)
     }
 
-    /// Also recognizes an appliance that has changed either the vendor or the company ID.
+    /// Also recognizes an appliance that has changed its vendor and company ID. Another target with logical unit groups
+    /// merely gets PREEMPT too.
     pub(super) fn is_lio(&mut self) -> Result<bool, FenceError> {
         if self.has_vendor(LIO_VENDOR)? {
             return Ok(true);
         }
         match self.inquire(IDENTIFICATION_INQUIRY) {
-            Ok(page) => {
-                let designator = page.get(4..).and_then(<[u8]>::first_chunk);
-                Ok(designator.is_some_and(|bytes| u64::from_be_bytes(*bytes) & !0xf == LIO_DESIGNATOR))
-            }
+            Ok(page) => Ok(has_designator(&page, LOGICAL_UNIT_GROUP)),
             Err(error) if reason(&error).is_some_and(|(key, _)| key == ILLEGAL_REQUEST) => Ok(false),
             Err(source) => Err(failed(STEP, source)),
         }
@@ -43,8 +40,20 @@ impl<C: Carrier> Scsi<C> {
 
     /// The transfer is as long as the command's allocation length, because LIO logs any difference.
     fn inquire(&mut self, command: [u8; 6]) -> io::Result<Vec<u8>> {
-        let mut response = vec![0; command[4].into()];
+        let mut response = vec![0; u16::from_be_bytes([command[3], command[4]]).into()];
         with_retry(|| self.0.fetch(&command, &mut response))?;
         Ok(response)
     }
+}
+
+/// Whether the Device Identification `page` lists a designator of the type `wanted`. Each has a header of four bytes.
+fn has_designator(page: &[u8], wanted: u8) -> bool {
+    let mut rest = page.get(4..).unwrap_or_default();
+    while let [_, kind, _, length, after @ ..] = rest {
+        if kind & 0x0f == wanted {
+            return true;
+        }
+        rest = after.get(usize::from(*length)..).unwrap_or_default();
+    }
+    false
 }
