@@ -125,7 +125,8 @@ impl Controller {
         Ok(())
     }
 
-    /// Succeeds only when the copy is complete, because the caller may then resume the application.
+    /// The caller may resume the application once it has the handle. A long copy returns that early only if it shows one
+    /// moment, which then comes later. Any other copy relies on the application's backup mode until it is complete.
     pub(super) async fn create_snapshot(
         &self,
         request: CreateSnapshotRequest,
@@ -137,12 +138,20 @@ impl Controller {
         let is_point_in_time = is_point_in_time(&request.parameters)?;
         let order =
             Order { source: source.clone(), parent: SNAPSHOTS, name: name.clone(), size: None, is_point_in_time };
+        let is_complete = if is_point_in_time {
+            self.copies.is_complete(order, timeout).await
+        } else {
+            self.copies.ensure(order, timeout).await.map(|()| true)
+        };
         // The snapshotter treats `ResourceExhausted` as work in progress, and would not let the user delete the
         // snapshot.
-        self.copies.ensure(order, timeout).await.map_err(|status| match status.code() {
+        let is_complete = is_complete.map_err(|status| match status.code() {
             Code::ResourceExhausted => Status::failed_precondition(status.message()),
             _ => status,
         })?;
+        if !is_complete {
+            return Ok(SnapshotMessage { snapshot: Some(snapshots::unfinished(name, &source)) });
+        }
         let snapshot = self.workers.run(name.clone(), move |pool| snapshot(pool, name, &source)).await?;
         tracing::info!(snapshot = snapshot.snapshot_id, volume = snapshot.source_volume_id, "created");
         Ok(SnapshotMessage { snapshot: Some(snapshot) })

@@ -43,6 +43,10 @@ fn key_of(parent: &str, name: &str) -> String {
     format!("{parent}/{name}")
 }
 
+fn subject_of(order: &Order) -> String {
+    format!("the copy of {} to {}", order.source, order.name)
+}
+
 impl Copies {
     pub(super) fn new(pool: Arc<Pool>, trash: Trash, timeout: Duration) -> Self {
         let threads = Arc::new(Semaphore::new(THREADS_MAX));
@@ -51,8 +55,26 @@ impl Copies {
 
     /// Makes a copy unless it exists. While that makes progress, the call lasts almost as long as the caller's timeout.
     pub(super) async fn ensure(&self, order: Order, caller_timeout: Option<Duration>) -> tonic::Result<()> {
-        let deadline = Instant::now() + caller_timeout.map_or(self.timeout, |timeout| timeout - timeout / 10);
-        let subject = format!("the copy of {} to {}", order.source, order.name);
+        let subject = subject_of(&order);
+        match self.follow(order, self.wait_max(caller_timeout)).await? {
+            Some(progress) => Err(Status::deadline_exceeded(format!("{subject} is in progress: {progress}"))),
+            None => Ok(()),
+        }
+    }
+
+    /// As [`Self::ensure`], but returns false instead of waiting for a long copy.
+    pub(super) async fn is_complete(&self, order: Order, caller_timeout: Option<Duration>) -> tonic::Result<bool> {
+        Ok(self.follow(order, self.wait_max(caller_timeout).min(self.timeout)).await?.is_none())
+    }
+
+    fn wait_max(&self, caller_timeout: Option<Duration>) -> Duration {
+        caller_timeout.map_or(self.timeout, |timeout| timeout - timeout / 10)
+    }
+
+    /// Returns the progress of a copy that is still running after `limit`.
+    async fn follow(&self, order: Order, limit: Duration) -> tonic::Result<Option<String>> {
+        let deadline = Instant::now() + limit;
+        let subject = subject_of(&order);
         let key = key_of(order.parent, &order.name);
         let mut updates = self.join(&key, order);
         loop {
@@ -62,7 +84,7 @@ impl Copies {
                 Job::Running { progress, at } => (progress, Some(at + self.timeout).filter(|at| *at <= deadline)),
                 Job::Ended(result) => {
                     self.jobs.lock().retain(|_, other| !other.same_channel(&updates));
-                    return result;
+                    return result.map(|()| None);
                 }
             };
             match timeout_at(blocked_at.unwrap_or(deadline), updates.changed()).await {
@@ -73,7 +95,7 @@ impl Copies {
                     let failure = format!("{subject} has made no progress for {} s", self.timeout.as_secs_f32());
                     return Err(self.pool.with_health(Code::DeadlineExceeded, &failure));
                 }
-                Err(_) => return Err(Status::deadline_exceeded(format!("{subject} is in progress: {progress}"))),
+                Err(_) => return Ok(Some(progress)),
             }
         }
     }

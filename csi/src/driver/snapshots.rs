@@ -1,7 +1,8 @@
-//! Describes and lists the complete snapshots.
+//! Describes and lists the snapshots.
 
 use std::collections::BTreeSet;
 use std::os::fd::OwnedFd;
+use std::time::SystemTime;
 
 use rustix::fs::Dir;
 use rustix::io::Errno;
@@ -25,6 +26,19 @@ pub(super) fn describe(directory: &OwnedFd, id: String, source: &VolumeId) -> Re
         creation_time: Some(Timestamp { seconds: signed(labels::number(directory, labels::TIME)?) }),
         ready_to_use: true,
     })
+}
+
+/// The snapshotter repeats its call until the snapshot is ready. It keeps the first time that it gets, and the first size
+/// other than 0.
+pub(super) fn unfinished(id: String, source: &VolumeId) -> Snapshot {
+    let now_s = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
+    Snapshot {
+        size_bytes: 0,
+        snapshot_id: id,
+        source_volume_id: source.to_string(),
+        creation_time: Some(Timestamp { seconds: signed(now_s) }),
+        ready_to_use: false,
+    }
 }
 
 /// An ID that nothing can have selects no snapshot.

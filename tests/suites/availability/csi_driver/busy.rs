@@ -196,14 +196,19 @@ fn beside_a_node_of_0_3_0_a_busy_file_is_named_and_a_retry_copies_only_changes()
 }
 
 #[test]
-fn a_long_copy_reports_its_progress_and_a_blocked_one_the_pool() {
+fn a_long_copy_returns_its_handle_or_its_progress_and_a_blocked_one_names_the_pool() {
+    const READY: u32 = 5;
     let mut site = Site::new("csi-progress");
     site.ok(&create("a", MIB));
     let call = snapshot("s", "a");
     run(need::lunfs(), ["freeze".as_ref(), site.mounts[0].dir()]).ok();
+    // Its handle would end the application's backup mode.
+    let waived = snapshot("waived", "a").with(4, EMPTY.with(1, "pointInTime").with(2, "false"));
     for _ in 0..2 {
-        let (code, message) = site.controller.call_within("100m", &call).unwrap_err();
+        let (code, message) = site.controller.call_within("100m", &waived).unwrap_err();
         assert!(code == DEADLINE_EXCEEDED && message.contains("is in progress"), "{message}");
+        let early = site.controller.call_within("100m", &call).unwrap().message(1);
+        assert_eq!((early.text(2), early.number(1), early.number(READY)), ("s".to_owned(), 0, 0));
     }
     site.fails(ABORTED, &Call("Controller/DeleteSnapshot", EMPTY.with(1, "s")));
     site.controller.process.kill().unwrap();
@@ -211,5 +216,6 @@ fn a_long_copy_reports_its_progress_and_a_blocked_one_the_pool() {
     let names_pool = |(code, message): (i32, String)| code == DEADLINE_EXCEEDED && message.contains("FROZEN");
     until("the error names the pool", WAIT_MAX, || site.controller.call_within("20M", &call).is_err_and(names_pool));
     run(need::lunfs(), ["thaw".as_ref(), site.mounts[0].dir()]).ok();
-    until("a retry succeeds", WAIT_MAX, || site.call(&call).is_ok());
+    until("a retry succeeds", WAIT_MAX, || site.call(&call).is_ok_and(|it| it.message(1).number(READY) == 1));
+    assert_eq!(site.call(&call).unwrap().message(1).number(1), MIB);
 }
