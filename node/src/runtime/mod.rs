@@ -285,6 +285,7 @@ impl ClusterNode {
     /// Leaves the cluster, after the filesystem has ended. Unless its journal is `clean`, a peer recovers it.
     pub async fn leave(self, clean: bool) {
         self.depart(clean).await;
+        self.member.fencer().finish(self.member.clone()).await;
     }
 
     async fn depart(&self, clean: bool) {

@@ -167,6 +167,12 @@ pub trait Fencer: Any + Send + Sync {
     /// If this host has just booted: how much longer its peers may take to boot as well.
     fn boot_grace(&self) -> Option<Duration>;
 
+    /// Completes what must not end with this process. The node has left.
+    #[doc(hidden)]
+    fn finish(self: Arc<Self>, _member: Member) -> BoxFuture<'static, ()> {
+        Box::pin(async {})
+    }
+
     /// The machine was reverted to a snapshot, or is a clone of a machine that may still run.
     #[doc(hidden)]
     fn on_reverted(&self) {}

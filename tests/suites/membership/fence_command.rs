@@ -223,6 +223,38 @@ fn a_new_daemon_joins_and_keeps_its_power_although_its_agent_hangs_or_is_misconf
 }
 
 #[test]
+fn a_fenced_machine_is_powered_on_although_the_daemon_that_fenced_it_has_exited() {
+    for is_killed in [false, true] {
+        let _watchdog = Watchdog::minutes("power-on after an exit", 5);
+        let machines = Machines::new(if is_killed { "fence-killed" } else { "fence-unmounted" }, 2);
+        let scratch = &machines.scratch;
+        let (_, agent) = install_agent(scratch);
+        let mut victim = machines.mount_in_foreground(1, "rw");
+        let mut survivor = machines.mount_in_foreground(0, "rw");
+        for node in 0..2 {
+            machines.fence(node, "set", &[&agent]).ok();
+        }
+        machines.wait_for_coverage(0, 2, "fence agent");
+        std::fs::write(scratch.path("vm1.pid"), victim.pid().to_string()).unwrap();
+        // The daemon pauses for a lease before it powers the machine on.
+        victim.pause();
+        until("the machine is powered off", WAIT_MAX, || scratch.path("vm1.off").exists());
+        if is_killed {
+            survivor.kill();
+            until("the daemon has exited", WAIT_MAX, || survivor.status().is_some());
+            assert!(!calls(scratch).contains("on vm1"), "the daemon has powered it on before its pause");
+            assert_eq!(machines.mount(0, "rw").0, 0);
+            // The first daemon may not have recorded how long its agent took, and the pause is then a minute.
+            until("the next daemon powers the machine on", 2 * WAIT_MAX, || calls(scratch).contains("on vm1"));
+        }
+        until("the victim is evicted", WAIT_MAX, || machines.show(0)["nodes"].as_array().unwrap().len() == 1);
+        machines.unmount(0);
+        until("the daemon has exited", WAIT_MAX, || survivor.status().is_some());
+        assert_eq!(calls(scratch).matches("on vm1").count(), 1);
+    }
+}
+
+#[test]
 fn a_machine_that_was_already_off_is_fenced_and_stays_off() {
     let _watchdog = Watchdog::minutes("fencing a saved guest", 5);
     let machines = Machines::new("fence-saved", 2);

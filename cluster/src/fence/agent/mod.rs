@@ -43,8 +43,11 @@ impl std::fmt::Debug for AgentFence {
 impl AgentFence {
     /// The agent's name for the machine of `target`.
     fn plug_of(&self, target: &Target) -> String {
-        let name = &target.person.name;
-        self.plugs.iter().find(|(node, _)| node == name).map_or(name, |(_, plug)| plug).clone()
+        self.plug_named(&target.person.name)
+    }
+
+    fn plug_named(&self, name: &str) -> String {
+        self.plugs.iter().find(|(node, _)| node == name).map_or(name, |(_, plug)| plug).to_owned()
     }
 
     /// Powers a fenced machine on again. The caller waits until all peers know of the fencing, because they would

@@ -217,7 +217,10 @@ impl CheckedAgents {
     }
 
     fn of_target(&self, target: &Target) -> Result<AgentFence, FenceError> {
-        let node = &target.person.name;
+        self.of_name(&target.person.name)
+    }
+
+    fn of_name(&self, node: &str) -> Result<AgentFence, FenceError> {
         if !self.covers(node) {
             return Err(unusable(format!("the host's fencing file has no section for node {node}")));
         }
@@ -267,7 +270,17 @@ impl CheckedAgents {
     /// # Errors
     /// The node is not configured, or the agent failed.
     pub fn switch_on(&self, target: &Target) -> Result<(), FenceError> {
-        self.of_target(target)?.switch_on(target)
+        self.switch_on_node(&target.person.name)
+    }
+
+    /// As [`Self::switch_on`], for the node with this name.
+    ///
+    /// # Errors
+    /// The same.
+    #[doc(hidden)]
+    pub fn switch_on_node(&self, name: &str) -> Result<(), FenceError> {
+        let agent = self.of_name(name)?;
+        agent.expect_success("on", Some(&agent.plug_named(name))).map(drop)
     }
 
     /// Queries the power state of each configured node, concurrently, or runs `monitor` if there is none. `limit`

@@ -2,12 +2,14 @@
 //!
 //! A healthy node that is evicted confirms that itself, which would test no method. The victim therefore holds back its
 //! cluster area I/O and its datagrams, and leaves its watchdog armed, until the request on the disk is withdrawn. Its
-//! lease gate closes as in any stall, so a method that fails harms no data.
+//! lease gate closes as in any stall, so a method that fails harms no data. If only the method `reboot` covers it, it
+//! also stops systemd.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use block::device::DeviceError;
+use cluster::area::descriptor::Fences;
 use cluster::area::heartbeat::Heartbeat;
 use cluster::area::layout::SECTOR_BYTES;
 use cluster::area::policy::TestRequest;
@@ -38,6 +40,9 @@ const ABANDONED_AFTER_MIN: Duration = Duration::from_secs(7);
 const POLL: Duration = Duration::from_millis(100);
 /// Time that a victim needs to resume, or a peer to write its event log, beyond a lease.
 const SETTLE: Duration = Duration::from_secs(1);
+
+const NO_RESET: &str =
+    "its watchdog did not reset it. See the log of that node, and make the action of the device a reset";
 
 /// This node's part in a fencing test.
 #[derive(Debug, Default)]
@@ -127,9 +132,19 @@ impl FencingMember {
             return;
         }
         tracing::warn!("lunfs fence test was run against this node; simulating a hang until it is fenced");
+        let needs_reset = self.has_only_reboot(|coverage| coverage.is_local);
         fencer.drill.is_hanging.send_replace(true);
-        let withdrawn = self.until_test_ends(request);
-        tokio::time::timeout(LIMIT_MAX.min(Duration::from_secs(request.limit_s.into())), withdrawn).await.ok();
+        if needs_reset {
+            match super::reboot::provoke_reset().await {
+                Ok(()) => {
+                    tracing::error!("the watchdog has not reset this machine, so the method reboot does not count")
+                }
+                Err(error) => tracing::error!(%error, "cannot stop systemd to test the watchdog"),
+            }
+        } else {
+            let withdrawn = self.until_test_ends(request);
+            tokio::time::timeout(LIMIT_MAX.min(Duration::from_secs(request.limit_s.into())), withdrawn).await.ok();
+        }
         fencer.drill.is_hanging.send_replace(false);
         tracing::warn!("fencing test is over; resuming");
     }
@@ -197,7 +212,7 @@ impl FencingMember {
         if victim.node == own.node {
             return Err(invalid("a node cannot fence itself; run the test on another node"));
         }
-        if self.methods_against(&own.person, &victim.person).is_empty() {
+        if self.methods_against(&own.person, &victim.person).is_empty() && !victim.person.fences.has(Fences::REBOOT) {
             return Err(invalid("this node has no fencing method against it; see lunfs fence show"));
         }
         Ok(victim.clone())
@@ -209,11 +224,12 @@ impl FencingMember {
         let limit = HANG_MAX + Duration::from_micros(victim.person.watchdog.0);
         let limit_s = u32::try_from(limit.as_secs()).unwrap_or(u32::MAX);
         let request = TestRequest { victim: victim.node.nonce, id: crate::linux::random(), limit_s };
+        let awaits_reboot = self.has_only_reboot(|coverage| coverage.id == victim.node.to_string());
         let first_epoch = self.inspect(|node| node.membership().epoch().number);
         tracing::warn!(node = %name, "fencing test started");
         let requested = area.set_test_request_by(self.inspect(|node| node.membership().member()), Some(request)).await;
         let waited = match requested {
-            Ok(()) => tokio::time::timeout(limit, self.wait_for_recovery(victim.node)).await,
+            Ok(()) => tokio::time::timeout(limit, self.wait_for_recovery(victim.node, awaits_reboot)).await,
             Err(ref error) => Ok(Err(format!("cannot write the request: {error}"))),
         };
         let recovered_at = Instant::now();
@@ -229,8 +245,9 @@ impl FencingMember {
                 fenced => fenced,
             };
             let (confirmation, fenced_at) = fenced.ok_or_else(|| failed("it left the cluster; see lunfs events"))?;
-            let method =
-                method_of(confirmation).ok_or_else(|| failed(&format!("no method fenced it; {confirmation}")))?;
+            let reason =
+                if awaits_reboot { NO_RESET.to_owned() } else { format!("no method fenced it; {confirmation}") };
+            let method = method_of(confirmation).ok_or_else(|| failed(&reason))?;
             if matches!(confirmation, FencingConfirmation::Agent | FencingConfirmation::Watchdog)
                 && self.is_running(victim).await.map_err(|error| disk_failed(&error))?
             {
@@ -256,14 +273,15 @@ impl FencingMember {
         })
     }
 
-    fn lease(&self) -> Duration {
+    pub(super) fn lease(&self) -> Duration {
         Duration::from_millis(self.bounds().lease.as_ms().into())
     }
 
     /// Waits until the victim is gone from the epoch. Returns the time of its last heartbeat.
-    async fn wait_for_recovery(&self, victim: NodeId) -> Result<Instant, String> {
+    async fn wait_for_recovery(&self, victim: NodeId, awaits_reboot: bool) -> Result<Instant, String> {
         let started = Instant::now();
         let mut stopped_at = None;
+        let mut was_evicted = false;
         let response_limit = (self.policy_interval() + self.lease()) * 3;
         loop {
             let statuses = self.inspect(|node| node.membership().peer_statuses(now()));
@@ -276,7 +294,11 @@ impl FencingMember {
             } else if status.part == MembershipRole::Member {
                 stopped_at = None;
             }
-            if status.part == (MembershipRole::Evicted { is_blocked: true }) {
+            was_evicted |= matches!(status.part, MembershipRole::Evicted { .. });
+            if awaits_reboot && was_evicted && status.part == MembershipRole::Member {
+                return Err(NO_RESET.to_owned());
+            }
+            if status.part == (MembershipRole::Evicted { is_blocked: true }) && !awaits_reboot {
                 let failures = self.fencer.drill.running.lock().as_ref().map(|observed| observed.failures.join("; "));
                 return Err(format!("no method could fence it, so it resumes. {}", failures.unwrap_or_default()));
             }

@@ -137,6 +137,10 @@ impl Fencer for HostFencer {
         })
     }
 
+    fn finish(self: Arc<Self>, member: Member) -> BoxFuture<'static, ()> {
+        Box::pin(FencingMember { member, fencer: self }.finish_power_cycles())
+    }
+
     fn has_exited(self: Arc<Self>, process: HostProcess) -> BoxFuture<'static, Option<bool>> {
         Box::pin(async move {
             let has_exited =

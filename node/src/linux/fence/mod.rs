@@ -91,8 +91,8 @@ pub(super) struct HostFencer {
     reboot: reboot::RebootCheck,
     /// The state of the methods that are probed once per incarnation.
     findings: Mutex<Vec<FenceMethodStatus>>,
-    /// The victims whose machines this node has powered off, and has yet to power on.
-    powered_off: Mutex<BTreeSet<NodeId>>,
+    /// The boots of the machines that a task of this daemon is about to power on.
+    powered_off: Mutex<BTreeSet<[u8; 16]>>,
     /// The fencing failures logged so far. Fencing is retried indefinitely, and each reason is logged once.
     failures: Mutex<BTreeSet<String>>,
     failed_attempts: FailedAttempts,

@@ -1,11 +1,12 @@
 //! Power-cycles a failed machine once, however many volumes it shares with this host.
 //!
-//! The daemons of a host coordinate through two files for each boot of a peer's machine:
+//! The daemons of a host coordinate through three files for each boot of a peer's machine:
 //!
 //! | File | Lock | Content |
 //! | --- | --- | --- |
 //! | `BOOT.agent` | Exclusive while a daemon runs the agent against that machine | Its length is a [`Progress`] |
 //! | `BOOT.unfenced` | Shared by each daemon whose volume may yet have to fence that boot | |
+//! | `BOOT.cycle` | | The [`PowerCycle`], until the machine is on again. Any later daemon completes it |
 //!
 //! No fencing confirmation depends on these files: each volume has its own agent report the machine as off. If they
 //! cannot be used, a volume acts alone.
@@ -13,13 +14,15 @@
 use std::collections::BTreeMap;
 use std::fs::{File, TryLockError};
 use std::os::unix::fs::OpenOptionsExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use cluster::area::descriptor::Fences;
 use cluster::engine::status::MembershipRole;
 use cluster::fence::agent::CheckedAgents;
 use cluster::fence::{FenceError, Target};
+use cluster::id::NodeId;
+use serde::{Deserialize, Serialize};
 
 use super::host_lock::RUN_DIRECTORY;
 use super::{AGENT, FencingMember, describe_error, unusable};
@@ -57,14 +60,47 @@ impl Progress {
     }
 }
 
-fn open(boot: [u8; 16], extension: &str) -> Option<File> {
-    if boot == [0; 16] {
-        return None;
+/// A machine that was on before an agent powered it off.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+struct PowerCycle {
+    boot: [u8; 16],
+    name: String,
+    /// How long the agent took. That of a peer may take as long.
+    took: Duration,
+}
+
+impl PowerCycle {
+    fn all() -> Vec<Self> {
+        let files = std::fs::read_dir(directory()).into_iter().flatten().flatten().map(|entry| entry.path());
+        let files = files.filter(|path| path.extension().is_some_and(|extension| extension == "cycle"));
+        files.filter_map(|path| serde_json::from_slice(&std::fs::read(path).ok()?).ok()).collect()
     }
-    let directory = Path::new(RUN_DIRECTORY).join("power");
-    std::fs::create_dir_all(&directory).ok()?;
-    let path = directory.join(format!("{}.{extension}", uuid::Uuid::from_bytes(boot)));
-    File::options().append(true).create(true).mode(0o600).open(path).ok()
+
+    fn save(&self) {
+        if let Some((path, bytes)) = path_of(self.boot, "cycle").zip(serde_json::to_vec(self).ok()) {
+            std::fs::write(path, bytes).ok();
+        }
+    }
+
+    fn remove(&self) {
+        if let Some(path) = path_of(self.boot, "cycle") {
+            std::fs::remove_file(path).ok();
+        }
+    }
+}
+
+fn directory() -> PathBuf {
+    Path::new(RUN_DIRECTORY).join("power")
+}
+
+/// `None`: the boot is unknown, or the directory cannot be created.
+fn path_of(boot: [u8; 16], extension: &str) -> Option<PathBuf> {
+    let is_usable = boot != [0; 16] && std::fs::create_dir_all(directory()).is_ok();
+    is_usable.then(|| directory().join(format!("{}.{extension}", uuid::Uuid::from_bytes(boot))))
+}
+
+fn open(boot: [u8; 16], extension: &str) -> Option<File> {
+    File::options().append(true).create(true).mode(0o600).open(path_of(boot, extension)?).ok()
 }
 
 /// Opens a file and locks it exclusively. `None` if that fails, or takes longer than `limit`.
@@ -80,7 +116,8 @@ async fn lock(boot: [u8; 16], extension: &str, limit: Duration) -> Option<File> 
     }
 }
 
-/// Holds the lock of each boot that this node's agent may have to fence, until the node has left.
+/// Holds the lock of each boot that this node's agent may have to fence, until the node has left. Also takes part in the
+/// power cycles of other daemons, which may exit.
 pub(super) async fn mark_unfenced_boots(member: FencingMember) {
     let mut locks = BTreeMap::new();
     while !member.has_left() {
@@ -92,6 +129,9 @@ pub(super) async fn mark_unfenced_boots(member: FencingMember) {
             {
                 locks.insert(boot, file);
             }
+        }
+        for cycle in member.pending_cycles() {
+            member.plan_power_on(cycle, None);
         }
         tokio::time::sleep(if locks.is_empty() { member.policy_interval() } else { POLL }).await;
     }
@@ -127,21 +167,37 @@ impl FencingMember {
         let began = Instant::now();
         let before = turn.map_or(Progress::Untouched, Progress::read);
         let is_on = agent.is_on(target);
-        let mut awaits_power_on = before == Progress::AwaitsPowerOn;
+        let (boot, name) = (target.person.host.boot, target.person.name.clone());
+        let mut cycle = PowerCycle { boot, name, took: AGENT_WAIT_MAX };
+        let mut awaits_power_on =
+            before == Progress::AwaitsPowerOn || PowerCycle::all().iter().any(|it| it.boot == boot);
         let mut verified = Ok(());
         if before == Progress::Untouched || is_on != Some(false) {
             // A peer may have powered the machine off and on again meanwhile.
             if !self.is_unfenced(target.node) {
                 return Err(unusable(AGENT, "another node has fenced it meanwhile"));
             }
+            if is_on == Some(true) {
+                // This daemon may be killed during the action, and the next one would find the machine off.
+                cycle.save();
+            }
+            let was_on = match agent.switch_off(target) {
+                Err(error) if !awaits_power_on => {
+                    cycle.remove();
+                    return Err(error);
+                }
+                result => result?,
+            };
             // The machine may be powered on between the two actions, so both results count.
-            awaits_power_on |= agent.switch_off(target)? || is_on == Some(true);
+            awaits_power_on |= was_on || is_on == Some(true);
             if awaits_power_on { Progress::AwaitsPowerOn } else { Progress::Done }.write(turn);
             verified = agent.verify_off(target);
         }
-        if awaits_power_on && self.fencer.powered_off.lock().insert(target.node) {
-            tokio::spawn(self.clone().power_on(target.clone(), began.elapsed()));
-        } else if !awaits_power_on && before == Progress::Untouched && verified.is_ok() {
+        if awaits_power_on {
+            cycle.took = began.elapsed();
+            cycle.save();
+            self.plan_power_on(cycle, Some(target.node));
+        } else if before == Progress::Untouched && verified.is_ok() {
             tracing::warn!(
                 node = %target.person.name,
                 "a fenced machine stays off unless a peer has fenced it first, because the agent had not reported it \
@@ -152,36 +208,72 @@ impl FencingMember {
         verified
     }
 
+    /// The machines that a daemon of this host has powered off, and that this node's agent can power on.
+    fn pending_cycles(&self) -> Vec<PowerCycle> {
+        let Some(agent) = self.fencer.agent() else { return Vec::new() };
+        // While an agent runs, the file is locked and its result is unknown.
+        let is_off = |boot| {
+            open(boot, "agent").is_some_and(|file| file.try_lock().is_ok() && Progress::read(&file) != Progress::Done)
+        };
+        PowerCycle::all().into_iter().filter(|cycle| agent.covers(&cycle.name) && is_off(cycle.boot)).collect()
+    }
+
+    /// `victim` is the machine's node, if this daemon has fenced it.
+    fn plan_power_on(&self, cycle: PowerCycle, victim: Option<NodeId>) {
+        // Machines whose boot is unknown cannot be told apart.
+        if self.fencer.powered_off.lock().insert(cycle.boot) || cycle.boot == [0; 16] {
+            tokio::spawn(self.clone().power_on_later(cycle, victim));
+        }
+    }
+
     /// Powers a machine on when no node is about to power it off again: all volumes of this host have recorded the
-    /// fencing, and an agent that a peer had already started has had the time that this node's `took`.
-    async fn power_on(self, target: Target, took: Duration) {
-        while self.is_unfenced(target.node) {
+    /// fencing, and an agent that a peer had already started has had the time that this host's took.
+    async fn power_on_later(self, cycle: PowerCycle, victim: Option<NodeId>) {
+        while victim.is_some_and(|victim| self.is_unfenced(victim)) {
             tokio::time::sleep(POLL).await;
         }
-        let (boot, name) = (target.person.host.boot, target.person.name.clone());
-        let lease = Duration::from_millis(self.bounds().lease.as_ms().into());
-        if lock(boot, "unfenced", lease).await.is_none() {
-            tracing::info!(node = %name, "a machine stays powered off until the other volumes have fenced it");
-            drop(lock(boot, "unfenced", VOLUMES_WAIT_MAX).await);
+        let lease = self.lease();
+        if lock(cycle.boot, "unfenced", lease).await.is_none() {
+            tracing::info!(node = %cycle.name, "a machine stays powered off until the other volumes have fenced it");
+            drop(lock(cycle.boot, "unfenced", VOLUMES_WAIT_MAX).await);
         }
-        tokio::time::sleep(took.min(AGENT_WAIT_MAX).max(lease)).await;
-        self.fencer.powered_off.lock().remove(&target.node);
+        tokio::time::sleep(cycle.took.min(AGENT_WAIT_MAX).max(lease)).await;
+        self.fencer.powered_off.lock().remove(&cycle.boot);
+        self.power_on(&cycle).await;
+    }
+
+    /// Powers machines on without the usual pause, because this may be the last daemon of the host. That is safe: at
+    /// worst a peer cuts the power again, and then restores it.
+    pub(super) async fn finish_power_cycles(self) {
+        for cycle in self.pending_cycles() {
+            // This daemon releases its own lock within `POLL`. A volume that keeps one completes the cycle.
+            if lock(cycle.boot, "unfenced", 2 * POLL).await.is_some() {
+                self.power_on(&cycle).await;
+            }
+        }
+    }
+
+    async fn power_on(&self, cycle: &PowerCycle) {
         let Some(agent) = self.fencer.agent() else { return };
-        let turn = lock(boot, "agent", AGENT_WAIT_MAX).await;
+        let turn = lock(cycle.boot, "agent", AGENT_WAIT_MAX).await;
         if turn.as_ref().map(Progress::read) == Some(Progress::Done) {
-            return;
+            return cycle.remove();
         }
         for attempt in 1..=POWER_ON_ATTEMPTS {
-            let (agent, target) = (agent.clone(), target.clone());
-            match tokio::task::spawn_blocking(move || agent.switch_on(&target)).await {
-                Ok(Ok(())) => return Progress::Done.write(turn.as_ref()),
+            let (agent, name) = (agent.clone(), cycle.name.clone());
+            match tokio::task::spawn_blocking(move || agent.switch_on_node(&name)).await {
+                Ok(Ok(())) => Progress::Done.write(turn.as_ref()),
                 Ok(Err(error)) if attempt == POWER_ON_ATTEMPTS => {
-                    let error = describe_error(&error);
-                    tracing::warn!(node = %name, %error, "cannot power a fenced node back on; power it on manually");
+                    let (node, error) = (&cycle.name, describe_error(&error));
+                    tracing::warn!(%node, %error, "cannot power a fenced node back on; power it on manually");
                 }
-                Ok(Err(_)) => tokio::time::sleep(lease).await,
+                Ok(Err(_)) => {
+                    tokio::time::sleep(self.lease()).await;
+                    continue;
+                }
                 Err(_) => return,
             }
+            return cycle.remove();
         }
     }
 }

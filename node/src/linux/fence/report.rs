@@ -123,6 +123,9 @@ impl FencingMember {
         warnings.extend(peers.filter_map(|peer| methods::watchdog_warning(&peer.person)));
         warnings.extend(members.iter().filter_map(|member| methods::agent_warning(&member.person)));
         warnings.extend(reboot_warning(&members, &nodes));
+        if super::reboot::has_failed_test() {
+            warnings.push("The watchdog did not reset this machine in a test, so it does not count.".to_owned());
+        }
         warnings.extend(host_fencer.trusts_silence().then(|| methods::SILENCE_WARNING.to_owned()));
         if setup.agent.is_some_and(|agent| !agent.has_metadata()) {
             warnings.push(
@@ -142,6 +145,11 @@ impl FencingMember {
             warnings,
             dead_after_ms: Some(self.inspect(|node| node.membership().dead_after()).as_ms()),
         }
+    }
+
+    /// Whether only the method `reboot` covers the member that `is_node` selects.
+    pub(super) fn has_only_reboot(&self, is_node: impl Fn(&Coverage) -> bool) -> bool {
+        self.coverage("").0.iter().any(|node| is_node(node) && node.methods == [REBOOT])
     }
 
     /// The methods against each member, and a problem if a failure would need an operator.
@@ -186,7 +194,7 @@ impl FencingMember {
             "No fencing method covers {}. If such a node fails, other machines cannot take over until it returns or an \
              operator runs lunfs evict.{single} On every node, run: lunfs fence set {volume} agent=FILE (or, on \
              a physical machine, watchdog=/dev/watchdog; see lunfs fence set --help). A guest can \
-             instead mount from fstab, with a watchdog device and systemd's RuntimeWatchdogSec.",
+             instead mount from fstab, with a watchdog device other than iTCO and systemd's RuntimeWatchdogSec.",
             exposed.join(", ")
         );
         (nodes, vec![problem])
