@@ -34,6 +34,8 @@ pub struct Symptoms {
     pub last_scrub: Option<LastScrub>,
     /// False from an older daemon, and for a mount that is not a cluster member.
     pub keeps_last_scrub: bool,
+    /// The systemd services that need the mount, have stopped since its last daemon failed, and do not run again.
+    pub stopped_units: Vec<String>,
 }
 
 /// The program that a node runs for each event.

@@ -10,6 +10,16 @@ const SYSTEM_PATH: &str = "/usr/sbin:/usr/bin:/sbin:/bin";
 /// The path of the systemd generator below the prefix of an installation.
 pub const GENERATOR: &str = "lib/systemd/system-generators/lunfs";
 
+/// A link to /dev. systemd stops a mount, its bind mounts and their dependents when a source below /dev disappears or
+/// gets another label, and programs then write into the empty directories. It ties no mount to a path through this link.
+pub const DEVICES: &str = "/run/lunfs/dev";
+
+/// Whether systemd manages this machine.
+#[must_use]
+pub fn has_systemd() -> bool {
+    Path::new("/run/systemd/system").is_dir()
+}
+
 /// Whether systemd finds the generator.
 #[must_use]
 pub fn has_generator() -> bool {
@@ -57,10 +67,25 @@ impl Line {
     }
 }
 
-/// The link by which the line of a shared volume names `device`.
-///
-/// systemd makes a mount unit require the device that the mount table shows. A disk that disappears while it is open
-/// returns under another kernel name, so with that name no dependent unit could ever start again.
+/// The path of `device` through [`DEVICES`]. `None` for an image file.
+#[must_use]
+pub fn untied(device: &Path) -> Option<PathBuf> {
+    Some(Path::new(DEVICES).join(device.strip_prefix("/dev").ok()?))
+}
+
+/// The source that the mount table is to show for a shared mount of `device`.
+#[must_use]
+pub fn source_of(device: &Path) -> PathBuf {
+    let name = link_to(device).unwrap_or_else(|| device.to_owned());
+    let has_link = || {
+        // Another mount may have made the link.
+        std::fs::create_dir_all("/run/lunfs").and_then(|()| std::os::unix::fs::symlink("/dev", DEVICES)).ok();
+        Path::new(DEVICES).exists()
+    };
+    untied(&name).filter(|_| has_systemd() && has_link()).unwrap_or(name)
+}
+
+/// The link by which the line of a shared volume names `device`. It stays valid if the disk returns under another name.
 #[must_use]
 pub fn link_to(device: &Path) -> Option<PathBuf> {
     let lines = device.starts_with("/dev").then(lines)?.ok()?;

@@ -9,6 +9,7 @@ use fs_core::atime::{AccessTimes, AtimePolicy};
 use rustix::fs::{AtFlags, CWD, StatxFlags};
 use support::proc;
 
+use crate::fstab::DEVICES;
 use crate::registry::Record;
 
 /// The device number of a mounted filesystem, which `stat` reports as `st_dev` of its files.
@@ -57,7 +58,7 @@ pub struct Mount {
     pub point: PathBuf,
     /// Type with its subtype.
     pub kind: String,
-    /// The source, such as a device or image. For a lunfs mount of a link below /dev, this is the daemon's device.
+    /// The source, such as a device or image. For a lunfs mount of a link to a device, this is the daemon's device.
     pub source: PathBuf,
     /// Options of this mount.
     pub options: String,
@@ -171,7 +172,9 @@ fn parse_line(line: &[u8]) -> Option<Mount> {
         fs_options: text(fs_options),
     };
     // The link itself may by now lead to a copy with the same label.
-    if mount.is_ours() && mount.source.starts_with("/dev") && (mount.source.is_symlink() || !mount.source.exists()) {
+    let is_link =
+        |path: &Path| path.starts_with(DEVICES) || path.starts_with("/dev") && (path.is_symlink() || !path.exists());
+    if mount.is_ours() && is_link(&mount.source) {
         let device = Record::left_by(mount.fs).map(|record| record.device).or_else(|| mount.source.canonicalize().ok());
         mount.source = device.unwrap_or(mount.source);
     }

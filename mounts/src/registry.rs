@@ -12,6 +12,7 @@ use std::fs::{File, Permissions};
 use std::io::{self, Read, Seek, SeekFrom, Write};
 use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use block::ofd::{self, LockType};
 use cluster::fence::process::ProcessHandle;
@@ -131,6 +132,11 @@ impl StandbyMarker {
         let mut markers =
             folders().into_iter().filter_map(|it| File::open(file_of(&it, fs).with_extension("standby")).ok());
         markers.find(|marker| ofd::is_locked(marker).is_ok_and(|is_locked| is_locked))
+    }
+
+    /// For how long `fs` has had no daemon.
+    pub fn age(fs: FsId) -> Option<Duration> {
+        Self::find(fs)?.metadata().ok()?.modified().ok()?.elapsed().ok()
     }
 
     /// Whether `fs` has no daemon, and the previous one may have lost changes.

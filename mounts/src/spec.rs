@@ -19,6 +19,8 @@ const TAGS: [(&str, &str, &str); 4] = [
 /// # Errors
 /// When there is no such device.
 pub fn resolve(spec: &Path) -> Result<PathBuf, MountError> {
+    // The generator names a disk in that way, before any mount has made the link.
+    let spec = &spec.strip_prefix(crate::fstab::DEVICES).map_or(spec.to_owned(), |name| Path::new("/dev").join(name));
     let missing = || MountError::NoSuchVolume { spec: spec.display().to_string() };
     match spec.to_str().and_then(parse_tag) {
         Some((name, value, link)) => {
@@ -32,7 +34,7 @@ pub fn resolve(spec: &Path) -> Result<PathBuf, MountError> {
 /// The name of a tag in blkid, its value, and udev's link.
 fn parse_tag(spec: &str) -> Option<(&'static str, &str, PathBuf)> {
     TAGS.iter().find_map(|(prefix, folder, name)| {
-        let value = spec.strip_prefix(prefix)?.trim_matches('"');
+        let value = spec.strip_prefix(prefix)?.trim_matches(['"', '\'']);
         Some((*name, value, Path::new(folder).join(encoded(value))))
     })
 }
@@ -73,6 +75,18 @@ mod tests {
     fn labels_are_encoded_as_udev_does() {
         assert_eq!(encoded("my data/1"), "my\\x20data\\x2f1");
         assert_eq!(encoded("plain-1.2_ä"), "plain-1.2_ä");
+    }
+
+    #[test]
+    fn a_tag_may_be_quoted_as_systemd_allows() {
+        for spec in ["LABEL=mydata", "LABEL=\"mydata\"", "LABEL='mydata'"] {
+            assert_eq!(link_of(spec).unwrap(), Path::new("/dev/disk/by-label/mydata"));
+        }
+    }
+
+    #[test]
+    fn the_source_of_a_mount_unit_resolves_without_its_link() {
+        assert_eq!(resolve(&crate::fstab::untied("/dev/null".as_ref()).unwrap()).unwrap(), Path::new("/dev/null"));
     }
 
     #[test]

@@ -52,4 +52,4 @@ pub use address::is_floating;
 pub use interlock::Interlock;
 pub use unit::search_path;
 #[doc(hidden)]
-pub use unit::start_interrupted_units;
+pub use unit::{is_stopping_with_disk, restart_harmed_units, start_late_units};

@@ -223,12 +223,13 @@ impl Run for MountCommand {
     }
 }
 
-/// Whether the volume is already on this mount point, under the link from fstab. `mount -a` does not recognize such a
+/// Whether the volume is already on this mount point, under a link to the disk in fstab. `mount -a` does not recognize such a
 /// mount, so it calls this helper again.
 fn is_mounted_by_link(request: &MountRequest) -> bool {
     let Ok(mount) = mounts::target::find_mount(&request.target) else { return false };
     mounts::spec::resolve(&request.spec).is_ok_and(|device| device == mount.source)
-        && mounts::fstab::link_to(&mount.source).is_some_and(|link| link != mount.source)
+        && mounts::fstab::link_to(&mount.source).is_some()
+        && mounts::fstab::source_of(&mount.source) != mount.source
         && Daemon::at(&mount.point).is_some()
 }
 

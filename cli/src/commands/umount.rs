@@ -47,12 +47,9 @@ pub(crate) struct Umount {
 
 impl Run for Umount {
     fn run(self) -> anyhow::Result<ExitCode> {
-        if let Some(disk) = crate::systemd::missing_disk_of_own_unit() {
-            eprintln!(
-                "{NAME}: {} stays mounted and waits for its disk {}; to give that up, run umount instead of systemctl",
-                self.target.display(),
-                disk.display()
-            );
+        if crate::systemd::is_stopping_with_disk() {
+            let target = self.target.display();
+            eprintln!("{NAME}: {target} stays mounted and waits for its disk; to give that up, run umount");
             return Ok(status::FAILED.into());
         }
         match umount(&self.target, UmountOptions { lazy: self.l, force: self.f }) {

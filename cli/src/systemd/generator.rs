@@ -36,10 +36,14 @@ fn add_line(directory: &Path, line: &Line, program: &Path) -> Result<()> {
         // On a Proxmox host, it resets the machine if it stops before the daemon.
         mount += "Wants=watchdog-mux.service\nAfter=watchdog-mux.service\n";
     }
-    if let Some(disk) = line.disk() {
-        let device = format!("{}.device", unit_stem(&disk));
-        // This keeps the device unit loaded, with the time at which its disk disappeared.
-        mount += &format!("After={device}\n");
+    if let Some((disk, source)) = line.disk().and_then(|disk| Some(disk.clone()).zip(fstab::untied(&disk))) {
+        let disk_stem = unit_stem(&disk);
+        let device = format!("{disk_stem}.device");
+        // Before version 252, systemd ties the mount to the source in its unit, and not to that in the mount table.
+        let source = source.display().to_string().replace('%', "%%");
+        mount += &format!("Requires={device}\nAfter={device}\n[Mount]\nWhat={source}\n");
+        // The mount requires this check, which would stop with the disk if it remained active.
+        write(directory, &format!("systemd-fsck@{disk_stem}.service.d/{DROP_IN}"), "[Service]\nRemainAfterExit=no\n")?;
         let service = format!("lunfs-disk@{stem}.service");
         write(directory, &service, &disk_service(&device, program))?;
         let text = format!("[Unit]\nJobRunningTimeoutSec={TIMEOUT_S}\n");
@@ -56,12 +60,10 @@ fn add_line(directory: &Path, line: &Line, program: &Path) -> Result<()> {
     write(directory, &format!("{stem}.mount.d/{DROP_IN}"), &mount)
 }
 
-/// It does not require the device. While the mount table names a missing disk, systemd counts that disk as arriving and
-/// starts this service early, and it does not start it again after a timeout.
 fn disk_service(device: &str, program: &Path) -> String {
     let program = quoted(program);
     format!(
-        "[Unit]\nDescription=Start the units that wait for the disk of %f\nAfter={device}\n\
+        "[Unit]\nDescription=Start the units that wait for the disk of %f\nRequires={device}\nAfter={device}\n\
          [Service]\nRuntimeDirectory={NEW_DISKS}/{}\nExecStart={program} {DISK_APPEARED} %i\n",
         crc32c::crc32c(device.as_bytes())
     )

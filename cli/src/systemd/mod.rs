@@ -1,10 +1,6 @@
-//! Keeps a volume from fstab mounted under systemd, and its dependent units running.
+//! Mounts a volume from fstab under systemd, also if its disk is late.
 //!
-//! systemd stops a mount unit when its disk disappears, and only version 255 and later can be told not to. Programs
-//! would then write into the empty directory. Therefore:
-//! 1. The unmount helper refuses that stop. systemd has stopped the dependent units by then.
-//! 2. The disk's return starts a service of the [`generator`], which starts those units again. It also starts a mount
-//!    for which the boot has stopped waiting.
+//! A mount is not tied to its disk ([`mounts::fstab::DEVICES`]), so systemd stops nothing during an outage.
 
 mod generator;
 pub(crate) mod scrub_timer;
@@ -13,8 +9,7 @@ use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-use anyhow::{Context, Result};
-use mounts::fstab::{self, Line};
+use mounts::fstab::Line;
 use support::proc;
 
 pub(crate) use self::generator::script;
@@ -27,7 +22,9 @@ const DISK_APPEARED: &str = "--disk-appeared";
 pub(crate) fn run(arguments: &[OsString]) -> Option<ExitCode> {
     let result = match arguments {
         [_, action, directory] if action == GENERATE => generator::run(directory.as_ref()),
-        [_, action, mount] if action == DISK_APPEARED => start_dependents(&format!("{}.mount", mount.display())),
+        [_, action, mount] if action == DISK_APPEARED => {
+            service::start_late_units(&format!("{}.mount", mount.display())).map_err(anyhow::Error::msg)
+        }
         _ => return None,
     };
     Some(result.inspect_err(|error| eprintln!("lunfs: {error:#}")).map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS))
@@ -62,26 +59,11 @@ fn mount_stem(line: &Line) -> String {
     unit_stem(&if is_mounted { path } else { path.canonicalize().unwrap_or(path) })
 }
 
-/// The disk of a shared volume that fstab mounts with this unit.
-fn disk_of(mount_unit: &str) -> Option<(Line, PathBuf)> {
-    let mut lines = fstab::lines().ok()?.into_iter().filter(|line| !line.is_single());
-    let line = lines.find(|line| format!("{}.mount", mount_stem(line)) == mount_unit)?;
-    line.disk().map(|disk| (line, disk))
-}
-
-fn start_dependents(mount_unit: &str) -> Result<()> {
-    let (line, disk) = disk_of(mount_unit).with_context(|| format!("fstab has no line for {mount_unit}"))?;
-    let device_unit = format!("{}.device", unit_stem(&disk));
-    service::start_interrupted_units(&device_unit, mount_unit, line.target.as_ref()).map_err(anyhow::Error::msg)
-}
-
-/// The missing disk, if this process is systemd's unmount of a volume without its disk, and not at shutdown.
-pub(crate) fn missing_disk_of_own_unit() -> Option<PathBuf> {
-    let groups = proc::text("self", "cgroup").ok()?;
-    let unit = groups.lines().filter_map(|line| line.rsplit('/').next()).find(|unit| unit.ends_with(".mount"))?;
-    let (_, disk) = disk_of(unit).filter(|(_, disk)| !disk.exists())?;
-    let state = std::process::Command::new("systemctl").arg("is-system-running").output().ok()?.stdout;
-    (!matches!(state.trim_ascii(), b"stopping" | b"")).then_some(disk)
+/// Whether systemd unmounts a volume because its disk is missing. It does that to a mount made by 0.4.0 or earlier.
+pub(crate) fn is_stopping_with_disk() -> bool {
+    let groups = proc::text("self", "cgroup").unwrap_or_default();
+    let mut units = groups.lines().filter_map(|line| line.rsplit('/').next());
+    units.find(|unit| unit.ends_with(".mount")).is_some_and(service::is_stopping_with_disk)
 }
 
 #[cfg(test)]

@@ -13,7 +13,7 @@ mod thread;
 
 pub(crate) use buffer::DataRequest;
 pub use buffer::Destination;
-pub(crate) use program::{is_df, is_lunfs, is_mount_command};
+pub(crate) use program::{Manager, is_lunfs, is_mount_command};
 pub(crate) use state::is_io_worker;
 pub use state::{ThreadState, WaitChannel};
 pub(crate) use thread::{

@@ -16,6 +16,7 @@ use node::admin::runtime;
 #[doc(hidden)]
 pub use node::linux::boot::{DISKS as BOOT_DISKS, NEW_DISKS};
 pub use node::linux::clock;
+use node::linux::layers::DeviceStack;
 use node::linux::{self, boot, progress};
 
 #[doc(hidden)]
@@ -35,6 +36,7 @@ mod control_socket;
 mod copies;
 mod corruption;
 mod crash;
+mod dependents;
 pub mod detach;
 mod device;
 pub(crate) mod directory_locks;
@@ -48,6 +50,7 @@ mod guardian_handle;
 #[doc(hidden)]
 pub(crate) mod lifecycle;
 mod login_session;
+mod managers;
 mod memory;
 pub(crate) mod mount_watch;
 mod plan;
@@ -199,6 +202,8 @@ fn run_replacement(
     if let Some(takeover) = &takeover {
         takeover.report_waits();
     }
+    let device = takeover.as_ref().and_then(|takeover| registry::Record::left_by(takeover.description.fs()));
+    let layers = device.and_then(|record| DeviceStack::of(&record.device)).map_or(Ok(()), |stack| stack.reconnect());
     match driver::run(request, takeover.as_ref().map_or(DaemonRole::Remount, DaemonRole::Successor), reporter) {
         Err(MountError::Interrupted) => {
             if let Some(connection) = takeover.as_ref() {
@@ -217,7 +222,7 @@ fn run_replacement(
                 tracing::warn!(%mount_point, "{failure}, will retry: {}", one_line(&error));
             }
             if let Some(takeover) = &takeover {
-                let obstacle = format!("The last attempt failed: {}", one_line(&error));
+                let obstacle = format!("The last attempt failed: {}", layers.err().unwrap_or_else(|| one_line(&error)));
                 registry::StandbyMarker::note_obstacle(takeover.description.fs(), &obstacle);
             } else {
                 std::thread::sleep(Duration::from_micros(backoff.after_failure().delay().0));

@@ -129,7 +129,7 @@ impl MountPaths {
         let device = device_of(&request.spec, volume_uuid, role.durable())?;
         block::refuse_vhd_set(&device)?;
         let is_shareable = !request.options.single;
-        let source = mounts::fstab::link_to(&device).unwrap_or_else(|| device.clone());
+        let source = if is_shareable { mounts::fstab::source_of(&device) } else { device.clone() };
         if !matches!(role, DaemonRole::First) {
             // The dead mount stays until the new one can replace it.
             return Ok(Self { device, source, target, is_shareable, volume_uuid });

@@ -11,6 +11,7 @@ use super::attach::{Attached, log_start, start_tracking, watch_peers};
 use super::control::ControlServer;
 use super::control_socket::ControlSocket;
 use super::copies::TreeCopies;
+use super::dependents::StoppedUnits;
 use super::directory_locks::DirectoryLocks;
 use super::events::EventTasks;
 use super::faults::{FaultPublisher, FaultSources};
@@ -18,7 +19,7 @@ use super::file_locks::LockLister;
 use super::guardian_handle::GuardianHandle;
 use super::mount_watch::{MountWatch, watch};
 use super::plan::{DaemonRole, MountPaths, MountPlan};
-use super::registry::{Record, Registration, State};
+use super::registry::{Record, Registration, StandbyMarker, State};
 use super::restart::DaemonRestart;
 use super::scrub::ScrubRunner;
 use super::services::MountServices;
@@ -60,6 +61,8 @@ impl ActiveMount {
         if let Some(kernel) = attached.session.notifier().as_ref() {
             super::proxy::start(kernel, fs, plan.options.single);
         }
+        // The marker disappears with the old guardian.
+        let outage = StandbyMarker::age(fs).unwrap_or_default();
         let guardian = start_guardian(plan, runtime, volume, attached);
         if let DaemonRole::Successor(takeover) = plan.role {
             takeover.commit();
@@ -69,6 +72,15 @@ impl ActiveMount {
                 watch_peers(node, &volume.frontend, tracker, fs);
             }
             runtime.block_on(start_tracking(&volume.fs, tracker, &locks, inheritance));
+        }
+        if volume.mode.is_shared() {
+            super::managers::limit_waits(&attached.session.in_flight());
+        }
+        let stopped_units = StoppedUnits::default();
+        if let Some(tracker) = &tracker
+            && inheritance.is_some_and(|inheritance| !inheritance.report.is_restart)
+        {
+            stopped_units.restart_dependents(fs, tracker, outage);
         }
         let _entered = runtime.enter();
         runtime.spawn(super::budget::enforce(Arc::clone(&volume.fs), attached.session.notifier(), fs));
@@ -122,6 +134,7 @@ impl ActiveMount {
                 scrubber: Arc::clone(&scrubber),
                 copies: TreeCopies::new(Arc::clone(&volume.fs)),
                 roster,
+                stopped_units,
                 lock_lister: LockLister::start(volume),
                 runner_file: events.map(|events| events.runner_file.clone()),
                 guardian: guardian.as_ref().map(Arc::downgrade).unwrap_or_default(),

@@ -3,18 +3,14 @@
 use fs_core::attr::{Attr, SetAttr};
 use fs_core::error::FsError;
 
-use super::{Handlers, statfs, to_errno};
+use super::{Handlers, to_errno};
 use crate::kernel::{Attributes, Errno, FuseNodeId, Process};
 
 #[allow(clippy::missing_errors_doc)] // Each returns the errno of the failed operation.
 impl Handlers {
     /// GETATTR.
     pub async fn getattr(&self, node: FuseNodeId) -> Result<Attributes, Errno> {
-        let attributes = self.coherence.getattr(node, self.inode(node)?);
-        match self.clock.as_deref().filter(|_| node == FuseNodeId::ROOT) {
-            Some(clock) => Box::pin(statfs::with_df_timeout(clock, attributes)).await,
-            None => attributes.await,
-        }
+        self.coherence.getattr(node, self.inode(node)?).await
     }
 
     /// SETATTR.

@@ -9,7 +9,6 @@ use fs_core::addr::InodeNo;
 use fs_core::error::FsError;
 use fs_core::fs::Fs;
 use node::runtime::ClusterNode;
-use node::runtime::platform::Clock;
 
 use crate::coherence::kernel::Kernel;
 use crate::coherence::{CacheMode, Coherence};
@@ -39,8 +38,6 @@ pub struct Handlers {
     pub(crate) coherence: Coherence,
     /// Set when the mount has appeared.
     mount: Arc<OnceLock<FsId>>,
-    /// Present if the node is a cluster member.
-    clock: Option<Arc<dyn Clock>>,
     /// Whether a peer has failed or is stalled.
     is_degraded: Box<dyn Fn() -> bool + Send + Sync>,
     /// The cluster-wide flock(2) and fcntl(2) locks. `None` if the kernel handles them locally.
@@ -73,7 +70,6 @@ impl Handlers {
                 with_peers.map(|(_, frontend)| Arc::clone(&frontend.cache)),
             ),
             mount: Arc::default(),
-            clock: sharing.map(|(_, frontend)| Arc::clone(&frontend.cache.clock)),
             fs,
             is_degraded: with_peers.map_or_else(|| Box::new(|| false) as _, |(sharing, _)| sharing.is_degraded()),
             file_locks: with_peers.and_then(|(_, frontend)| frontend.locks()),

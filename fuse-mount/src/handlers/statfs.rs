@@ -1,42 +1,13 @@
-//! Serves STATFS, and keeps df(1) from hanging while the volume is blocked.
+//! Serves STATFS, which does not hang while the volume is blocked.
 
-use std::pin::pin;
 use std::sync::Arc;
-use std::time::Duration;
 
 use fs_core::addr::InodeNo;
 use fs_core::fs::Fs;
-use fs_core::interrupt::{self, interruptible};
-use node::runtime::platform::Clock;
-use tokio::sync::watch;
 
 use super::{Handlers, to_errno};
-use crate::kernel::{Errno, StatfsReply, requester};
-use crate::{bounded, caller};
-
-const DF_WAIT_MAX: Duration = Duration::from_secs(5);
-
-/// Runs a GETATTR of the root directory, whose glock a failed node may hold. df(1) calls stat(2) before statfs(2), and
-/// gets ETIMEDOUT after `DF_WAIT_MAX`. Every other program waits, as each of its paths needs the reply.
-pub(super) async fn with_df_timeout<T>(
-    clock: &dyn Clock,
-    request: impl Future<Output = Result<T, Errno>>,
-) -> Result<T, Errno> {
-    let (cancel, cancelled) = watch::channel(false);
-    let mut request = pin!(interruptible(Box::new(cancelled), request));
-    let is_late_df = async {
-        clock.sleep(DF_WAIT_MAX).await;
-        caller::is_df(requester::thread())
-    };
-    let is_timed_out = tokio::select! {
-        biased;
-        reply = &mut request => return reply,
-        () = interrupt::wait_for_interrupt() => false,
-        true = is_late_df => true,
-    };
-    cancel.send_replace(true);
-    request.await.map_err(|errno| if is_timed_out { Errno(libc::ETIMEDOUT) } else { errno })
-}
+use crate::bounded;
+use crate::kernel::{Errno, StatfsReply};
 
 impl Handlers {
     /// STATFS. If current figures take too long, it returns the last known ones.

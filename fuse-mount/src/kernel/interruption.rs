@@ -39,6 +39,8 @@ struct State {
     interrupted: bool,
     /// The session has ended, so no process gets the reply.
     abandoned: bool,
+    /// The process must not wait any longer, and gets ETIMEDOUT instead of EINTR.
+    is_timed_out: bool,
     /// An operation may wait for several things at once.
     wakers: Vec<Waker>,
 }
@@ -46,7 +48,9 @@ struct State {
 impl InFlightRequests {
     /// Registers a request that has arrived.
     pub(super) fn begin(&self, unique: u64, summary: RequestSummary) {
-        let state = State { summary, since: Instant::now(), interrupted: false, abandoned: false, wakers: Vec::new() };
+        let since = Instant::now();
+        let state =
+            State { summary, since, interrupted: false, abandoned: false, is_timed_out: false, wakers: Vec::new() };
         self.requests.lock().insert(unique, state);
         *self.counts.lock().entry(summary.call).or_default() += 1;
     }
@@ -59,19 +63,32 @@ impl InFlightRequests {
     /// The requests that have been in flight for at least `least`, longest first.
     #[must_use]
     pub fn waiting(&self, least: Duration) -> Vec<(RequestSummary, Duration)> {
-        let requests = self.requests.lock();
-        let mut waiting: Vec<_> = requests.values().map(|state| (state.summary, state.since.elapsed())).collect();
-        drop(requests);
-        waiting.retain(|(_, waited)| *waited >= least);
+        let mut waiting = Vec::from_iter(self.waiting_by_id(least).into_iter().map(|(_, summary, age)| (summary, age)));
         waiting.sort_by_key(|(_, waited)| std::cmp::Reverse(*waited));
         waiting
     }
 
-    /// Removes a request just before its reply, and records its latency.
-    pub(super) fn end(&self, unique: u64) {
-        let Some(state) = self.requests.lock().remove(&unique) else { return };
+    /// Removes a request just before its reply, and records its latency. Returns whether it has timed out.
+    pub(super) fn end(&self, unique: u64) -> bool {
+        let Some(state) = self.requests.lock().remove(&unique) else { return false };
         let latency = state.since.elapsed();
         self.latencies.lock().entry(state.summary.call).or_default().record(latency);
+        state.is_timed_out
+    }
+
+    /// As [`Self::waiting`], with the ID of each request and in no order.
+    pub(crate) fn waiting_by_id(&self, least: Duration) -> Vec<(u64, RequestSummary, Duration)> {
+        let requests = self.requests.lock();
+        let all = requests.iter().map(|(unique, state)| (*unique, state.summary, state.since.elapsed()));
+        all.filter(|(.., waited)| *waited >= least).collect()
+    }
+
+    /// Ends the waits of a request as if its process had been killed. If that makes it fail, the error is ETIMEDOUT.
+    pub(crate) fn time_out(&self, unique: u64) {
+        if let Some(state) = self.requests.lock().get_mut(&unique) {
+            state.is_timed_out = true;
+        }
+        self.interrupt(unique);
     }
 
     /// The latencies of the completed requests, by opcode name.
@@ -132,13 +149,13 @@ impl Interruption {
         Self { requests: Arc::default(), unique: 0, pid: 0 }
     }
 
-    /// Whether the reply is no longer needed: a signal is killing the process, or the session has ended. A process
-    /// handles any other signal after the reply.
+    /// Whether the reply is no longer needed: a signal is killing the process, the request has timed out, or the
+    /// session has ended. A process handles any other signal after the reply.
     #[must_use]
     pub fn is_final(&self) -> bool {
         let requests = self.requests.requests.lock();
-        let (is_interrupted, is_abandoned) =
-            requests.get(&self.unique).map_or((false, false), |state| (state.interrupted, state.abandoned));
+        let flags = |state: &State| (state.interrupted, state.abandoned || state.is_timed_out);
+        let (is_interrupted, is_abandoned) = requests.get(&self.unique).map_or((false, false), flags);
         drop(requests);
         is_abandoned || (is_interrupted && is_dying(self.pid))
     }

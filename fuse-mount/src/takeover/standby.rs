@@ -1,7 +1,8 @@
 //! Holds a FUSE connection in the guardian while the mount has no daemon.
 //!
 //! The *standby* defers requests to the next daemon, and their processes wait. It replies only where waiting would keep
-//! a process from being killed, the kernel from dropping its caches, or an operator from unmounting.
+//! a process from being killed, the kernel from dropping its caches, an operator from unmounting, or systemd from
+//! reloading.
 
 use std::collections::{HashMap, HashSet};
 use std::io;
@@ -17,7 +18,7 @@ use parking_lot::Mutex;
 use super::ledger::{HeaderField, Ledger, RequestSlot, state};
 use super::suspects;
 use super::tracker::{has_unsynced, listed_inodes, mark_unwritten};
-use crate::caller::{is_lunfs, is_mount_command};
+use crate::caller::{Manager, is_lunfs, is_mount_command};
 use crate::kernel::native::abi::UNIQUE_INTERRUPT;
 use crate::kernel::native::{Buffer, FuseChannel, Notifier, Opcode, Received, StoppableThreads};
 use crate::kernel::signals::{is_exiting, is_killed};
@@ -34,7 +35,7 @@ const GIVE_UP_AFTER: Duration = Duration::from_secs(5);
 const FLUSH_OWNER: usize = 2;
 const INVALIDATORS: usize = 8;
 const END: u64 = i64::MAX.unsigned_abs();
-/// During a restart, mount(8) and umount(8) wait like other programs, but at most this long.
+/// During a restart, mount(8), umount(8) and a [`Manager`] wait like other programs, but at most this long.
 const RESTART_MAX: Duration = Duration::from_secs(5);
 
 /// A running standby, with the threads that read requests and watch for signals.
@@ -66,8 +67,8 @@ pub struct StandbyState {
     is_disconnected: AtomicBool,
     /// Requests fail instead of waiting.
     is_failing: AtomicBool,
-    /// The requests of mount(8) and umount(8), and the time at which they fail.
-    administrative: Mutex<Vec<RequestSlot>>,
+    /// The requests of mount(8), umount(8) and managers, each with its error, and the time at which they fail.
+    administrative: Mutex<Vec<(RequestSlot, Errno)>>,
     administrative_deadline: Instant,
 }
 
@@ -305,7 +306,12 @@ impl StandbyState {
                 self.fail(slot, Errno::INTR, "it would overwrite stores to a mapping")
             }
             _ if is_inspected && is_lunfs(slot.pid()) => self.fail(slot, Errno::NOTCONN, "lunfs itself must not wait"),
-            _ if is_inspected && is_mount_command(slot.pid()) => self.administrative.lock().push(slot),
+            _ if is_inspected && is_mount_command(slot.pid()) => {
+                self.administrative.lock().push((slot, Errno::NOTCONN))
+            }
+            opcode if is_inspected && Manager::of(opcode.name(), slot.pid()).is_some() => {
+                self.administrative.lock().push((slot, Errno(libc::ETIMEDOUT)));
+            }
             opcode => {
                 tracing::debug!(
                     request = opcode.name(),
@@ -385,8 +391,8 @@ impl StandbyState {
             _ => slot.has(state::INTERRUPTED) && (slot.pid() == 0 || is_killed(slot.pid())),
         };
         if Instant::now() >= self.administrative_deadline {
-            for slot in std::mem::take(&mut *self.administrative.lock()) {
-                self.fail(slot, Errno::NOTCONN, "mount and umount must not wait");
+            for (slot, errno) in std::mem::take(&mut *self.administrative.lock()) {
+                self.fail(slot, errno, "its program manages the machine, and must not wait");
             }
         }
         let is_failing = self.is_failing.load(Ordering::SeqCst);

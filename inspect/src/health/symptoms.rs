@@ -55,6 +55,16 @@ pub(crate) fn describe(symptoms: &Symptoms, place: &str, is_blocked: bool) -> Ve
             format!("Delete files, or enlarge the disk and run: lunfs grow {place}"),
         );
     }
+    if !symptoms.stopped_units.is_empty() {
+        let units = Vec::from_iter(symptoms.stopped_units.iter().map(|unit| escape(unit.as_bytes()))).join(" ");
+        add(
+            "systemd units have stopped",
+            format!(
+                "These units need the volume, have stopped since its daemon failed, and do not run again: {units}."
+            ),
+            format!("Start them with systemctl. If they are meant to be stopped, run: lunfs clear {place}"),
+        );
+    }
     if symptoms.run_free_bytes.is_some_and(|free| free < RUN_FULL_BYTES) {
         let detail = "/run is full on this node, so services and new mounts may fail to start here.";
         add("/run is full", detail.to_owned(), "Find the cause with: du -xh /run".to_owned());

@@ -5,6 +5,7 @@ use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use super::layers::DeviceStack;
 #[doc(hidden)]
 pub use crate::compat::linux_disk_gone::*;
 
@@ -24,9 +25,9 @@ impl SysfsEntry {
         Some(Self(entry.into())).filter(|device| !device.is_gone())
     }
 
-    /// Whether the device has been removed.
+    /// Whether the device has been removed, or a disk that it cannot do without.
     pub fn is_gone(&self) -> bool {
-        !self.0.exists()
+        !self.0.exists() || DeviceStack::in_sysfs(&self.0).has_lost_disk()
     }
 
     /// Waits until the device has been removed.

@@ -17,6 +17,7 @@ const SHAREABLE_MD_LEVELS: [&str; 2] = ["raid0", "linear"];
 const SHAREABLE_MAPS: [&str; 2] = ["mpath-", "part"];
 /// Includes absolute paths, because mount(8) removes `PATH`.
 const DMSETUP: [&str; 3] = ["dmsetup", "/usr/sbin/dmsetup", "/sbin/dmsetup"];
+const LVCHANGE: [&str; 3] = ["lvchange", "/usr/sbin/lvchange", "/sbin/lvchange"];
 
 /// A device that is not known to be shareable.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -101,6 +102,46 @@ impl DeviceStack {
     #[must_use]
     pub const fn devices(&self) -> &BTreeSet<PathBuf> {
         &self.devices
+    }
+
+    /// The mapped devices that still refer to a removed disk. multipathd replaces the paths of its maps itself.
+    fn severed(&self) -> impl Iterator<Item = &PathBuf> {
+        let is_fixed =
+            |device: &Path| device.join("dm").exists() && !attribute(device, "dm/uuid").starts_with("mpath-");
+        self.devices.iter().filter(move |it| is_fixed(it) && lower_devices(it).any(|lower| !lower.exists()))
+    }
+
+    pub(super) fn has_lost_disk(&self) -> bool {
+        self.severed().next().is_some()
+    }
+
+    /// Connects the logical volumes to a disk that has returned under another name. Blocks.
+    ///
+    /// # Errors
+    /// A layer still lacks its disk. The text names the command that repairs it.
+    #[doc(hidden)]
+    pub fn reconnect(&self) -> Result<(), String> {
+        for device in self.severed() {
+            let name = attribute(device, "dm/name");
+            let path = format!("/dev/mapper/{name}");
+            let uuid = attribute(device, "dm/uuid");
+            let remedy = if uuid.starts_with("LVM-") {
+                // LVM finds the disk by its UUID, and refuses a volume of which a part is missing.
+                let run = |program| Command::new(program).args(["--refresh", &path]).stdin(Stdio::null()).output().ok();
+                if LVCHANGE.into_iter().find_map(run).is_some_and(|output| output.status.success()) {
+                    continue;
+                }
+                format!("lunfs refreshes it when the disk is back; if not, run: lvchange --refresh {path}")
+            } else if uuid.starts_with("CRYPT-") {
+                format!("When the disk is back, unmount the volume, run 'cryptsetup close {name}', and open it again")
+            } else {
+                format!(
+                    "When the disk is back, load a table with its new number: dmsetup reload {name}; dmsetup resume {name}"
+                )
+            };
+            return Err(format!("{path} has lost its disk. {remedy}"));
+        }
+        Ok(())
     }
 
     /// Runs dmsetup for mapped devices. Blocks.

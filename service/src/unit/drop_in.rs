@@ -15,6 +15,8 @@ use super::state::State;
 
 const RUNTIME_UNITS: &str = "/run/systemd/system";
 const OWNER_FILES: &str = "/run/lunfs/units";
+/// It sorts after the operator's drop-ins, so its `Restart=` prevails.
+const PREFIX: &str = "zz-lunfs-";
 /// Leaves room for a hash and a suffix in a file name.
 const KEY_MAX_CHARS: usize = 128;
 
@@ -103,6 +105,11 @@ pub(super) fn remove_others(mount: &Path, units: &[&str]) -> bool {
     obsolete.filter(|(unit, file)| remove(unit, file)).count() > 0
 }
 
+/// Whether `unit` belongs to a service of any mount.
+pub(super) fn is_confined(unit: &State) -> bool {
+    unit.get("DropInPaths").contains(PREFIX)
+}
+
 /// The unit and the file name of each drop-in below `/run`.
 fn installed() -> Vec<(String, String)> {
     let names = |directory: &Path| {
@@ -124,7 +131,6 @@ fn directory_of(unit: &str) -> PathBuf {
     Path::new(RUNTIME_UNITS).join(format!("{unit}.d"))
 }
 
-/// It sorts after the operator's drop-ins, so its `Restart=` prevails.
 fn prefix(mount: &Path) -> String {
-    format!("zz-lunfs-{:08x}-", crc32c::crc32c(mount.as_os_str().as_encoded_bytes()))
+    format!("{PREFIX}{:08x}-", crc32c::crc32c(mount.as_os_str().as_encoded_bytes()))
 }

@@ -9,16 +9,11 @@ use super::systemctl::{SystemctlResult, Wait};
 
 /// The units that are ordered before one of these set up the network, the disks or the system itself.
 const STAGES: [&str; 4] = ["network.target", "network-online.target", "local-fs-pre.target", "sysinit.target"];
-/// Units of those kinds that are not ordered so.
-const OTHERS: [&str; 7] = [
-    "basic.target",
-    "dbus.service",
-    "dbus-broker.service",
-    "iscsi.service",
-    "iscsid.service",
-    "open-iscsi.service",
-    "watchdog-mux.service",
-];
+/// Units of those kinds that are not ordered so, and those that an operator needs to log in.
+const OTHERS: &str = "dbus.service dbus-broker.service iscsi.service iscsid.service open-iscsi.service \
+    watchdog-mux.service systemd-logind.service systemd-user-sessions.service";
+/// The documentation of all targets and slices that systemd defines, such as `remote-fs.target`.
+const SPECIAL: &str = "man:systemd.special(7)";
 
 /// What the unit is to lunfs, if a mount depends on it. `own_groups` are the control groups of this process.
 fn role(unit: &State, own_groups: &str) -> Option<&'static str> {
@@ -28,7 +23,8 @@ fn role(unit: &State, own_groups: &str) -> Option<&'static str> {
     } else if own_groups.split(['/', '\n']).any(|group| group == unit.id()) {
         Some("contains the lunfs daemon")
     } else if is_stage(unit.id())
-        || OTHERS.contains(&unit.id())
+        || OTHERS.split(' ').any(|name| name == unit.id())
+        || unit.get("Documentation").contains(SPECIAL)
         || unit.units(&["Before"]).iter().any(|it| is_stage(it))
     {
         Some("provides the network, the disks or the base system")
@@ -68,6 +64,8 @@ mod tests {
             ("Id=mydata.mount\nType=lunfs", true),
             ("Id=systemd-networkd.service\nBefore=shutdown.target network.target", true),
             ("Id=network.target", true),
+            ("Id=remote-fs.target\nDocumentation=\"man:systemd.special(7)\"", true),
+            ("Id=shop.target", false),
             ("Id=iscsid.service", true),
             ("Id=system.slice", true),
             ("Id=srv.mount\nType=ext4", false),

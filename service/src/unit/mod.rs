@@ -1,9 +1,9 @@
 //! Controls a systemd unit together with its *members*: itself, the units that stop with it and those that can start
 //! it, transitively.
 
+mod dependents;
 mod drop_in;
 mod foundation;
-mod interrupted;
 mod state;
 mod systemctl;
 mod watch;
@@ -17,8 +17,8 @@ use std::time::{Duration, Instant};
 use rustix::process::Pid;
 use serde::{Deserialize, Serialize};
 
+pub use self::dependents::{is_stopping_with_disk, restart_harmed_units, start_late_units};
 use self::drop_in::DropIn;
-pub use self::interrupted::start_interrupted_units;
 use self::state::{DEPENDENCIES, MEMBER_OF, MEMBERS, State};
 pub use self::systemctl::search_path;
 pub(crate) use self::systemctl::sleep;
@@ -141,7 +141,7 @@ impl Unit {
         let units = members.iter().filter(is_needed).chain(members.first());
         let units: Vec<String> = units.map(|unit| unit.id().to_owned()).collect();
         let began = monotonic_micros();
-        if let Err(error) = self.systemctl.start(&units, wait)? {
+        if let Err(error) = self.systemctl.run_job("start", &units, wait)? {
             return Ok(Err(error));
         }
         loop {

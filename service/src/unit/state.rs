@@ -12,7 +12,7 @@ pub(super) const PROPERTIES: &str = "--property=Id,LoadState,ActiveState,SubStat
     NRestarts,ConditionResult,ConditionTimestampMonotonic,InactiveExitTimestampMonotonic,DropInPaths,\
     NeedDaemonReload,ConsistsOf,BoundBy,PropagatesStopTo,TriggeredBy,Triggers,\
     Wants,Requires,BindsTo,Upholds,WantedBy,PartOf,StopPropagatedFrom,RequiredBy,RequisiteOf,Before,\
-    ActiveEnterTimestampMonotonic,ActiveExitTimestampMonotonic";
+    InactiveEnterTimestampMonotonic,ActiveExitTimestampMonotonic,What,Documentation";
 /// The units that stop with a unit, and those that can start it.
 pub(super) const MEMBERS: &[&str] = &["ConsistsOf", "BoundBy", "PropagatesStopTo", "TriggeredBy"];
 /// All units that systemd stops with a unit.

@@ -62,8 +62,8 @@ impl Systemctl {
     }
 
     /// Only `wait` limits the time.
-    pub(super) fn start<E>(&self, units: &[String], wait: Wait<'_, E>) -> SystemctlResult<String, E> {
-        self.run(&["start"], units, Duration::MAX, wait)
+    pub(super) fn run_job<E>(&self, job: &str, units: &[String], wait: Wait<'_, E>) -> SystemctlResult<String, E> {
+        self.run(&[job], units, Duration::MAX, wait)
     }
 
     /// Runs a command that systemd replies to at once, and returns its output.

@@ -11,7 +11,8 @@ PACKAGES = (
     "procps", "python3", "python3-lmdb", "python3-requests", "sg3-utils", "sqlite3", "strace", "tgt", "udev",
 )
 SYSTEMD_PACKAGES = (
-    "apache2", "busybox", "curl", "dbus", "iproute2", "kmod", "procps", "python3", "systemd-sysv", "udev",
+    "apache2", "busybox", "curl", "dbus", "iproute2", "kmod", "lvm2", "multipath-tools", "postgresql", "procps",
+    "python3", "systemd-sysv", "udev",
 )
 OPTIONS = (
     "--variant=apt",

@@ -10,11 +10,11 @@ echo 'LABEL=media /media lunfs _netdev,nofail,x-systemd.device-timeout=5 0 0' >>
 mkdir /manual
 {WRITER}
 """
-# Each query of a `lunfs-disk@` service fails the first time, as when systemd is too busy to reply.
+# Each kind of call by a `lunfs-disk@` service fails the first time, as when systemd is too busy to reply.
 BUSY_SYSTEMD = """
 cat > /usr/local/sbin/systemctl <<'END'
 #!/bin/sh
-if [ "$1" = show ] && [ -n "$RUNTIME_DIRECTORY" ] && mkdir "$RUNTIME_DIRECTORY/$(echo "$*" | cksum)" 2>/dev/null; then
+if [ -n "$RUNTIME_DIRECTORY" ] && mkdir "$RUNTIME_DIRECTORY/$1" 2>/dev/null; then
     echo "Failed to get properties: Connection timed out" >&2
     exit 1
 fi
@@ -31,26 +31,24 @@ def wait_for_disk_services(node: Guest) -> None:
 def check_fstab(lab: Lab, node: Guest) -> None:
     node.attempt("systemctl is-system-running --wait")
     lab.check(not node.run("ls /mydata; pgrep writer || :"), "the boot has given up, and the writer has not started")
-    attach_disks(node)
-    wait_until("the writer starts", lambda: acknowledged(node), 120)
-    lab.check(True, "the late disks are mounted, and the writer starts")
-    wait_for_disk_services(node)
     node.run(BUSY_SYSTEMD)
+    attach_disks(node)
+    wait_until("the writer starts", lambda: acknowledged(node), 180)
+    lab.check(True, "the late disks are mounted, and the writer starts although calls of systemctl fail")
+    wait_for_disk_services(node)
+    node.run("ln -sf /usr/bin/systemctl /usr/local/sbin/systemctl")
     remove_disks(node)
-    wait_until("systemd stops the writer", lambda: node.attempt("pgrep -x writer").status != 0)
-    # A change of the mount table makes systemd wait for the missing disks, until their timeout.
+    # A change of the mount table makes systemd examine the sources of all mounts.
     node.run("mount -t tmpfs other /mnt; umount /mnt; sleep 15")
     count = len(acknowledged(node))
     attach_disks(node, LABELS[::-1])
-    wait_until("the writer starts again", lambda: len(acknowledged(node)) > count, 180)
-    lab.check(True, "the disks return under other names, and the writer starts again although queries of systemd fail")
+    wait_until("the writer continues", lambda: len(acknowledged(node)) > count + 1, 180)
+    lab.check(True, "the disks return under other names, and the writer continues")
     wait_for_disk_services(node)
-    node.run("ln -sf /usr/bin/systemctl /usr/local/sbin/systemctl")
     node.run("mount -a; systemctl restart writer")
     node.run("systemctl stop writer media.mount")
-    refusals = node.log().count("stays mounted")
     remove_disks(node)
-    wait_until("the mount has refused to stop", lambda: node.log().count("stays mounted") > refusals)
+    wait_until("the mount waits", lambda: "waits for a new daemon" in node.attempt("lunfs status /mydata").stdout, 120)
     attach_disks(node)
     wait_until("the volume works", lambda: node.attempt("touch /mydata/file").status == 0, 120)
     wait_for_disk_services(node)
@@ -60,7 +58,7 @@ def check_fstab(lab: Lab, node: Guest) -> None:
 
 def check_services(lab: Lab, node: Guest) -> None:
     node.run("mount -t lunfs -o services LABEL=media /manual; systemctl start systemd-networkd")
-    for unit in "manual.mount", "mydata.mount", "systemd-networkd", "system.slice", "sysinit.target":
+    for unit in "manual.mount mydata.mount systemd-networkd system.slice sysinit.target remote-fs.target".split():
         refusal = node.attempt(f"lunfs service add /manual wrong --unit={unit}")
         lab.check(refusal.status != 0 and "never starts or stops" in refusal.stderr, refusal.stderr.strip())
     node.run("lunfs service add /manual hog -- sh -c 'until rm /run/leak; do sleep 1; done; exec tail /dev/zero'")

@@ -212,3 +212,37 @@ fn members_are_killed_without_systemd_the_supervisor_or_the_daemon() {
     assert!(cluster.processes(0, SERVER).is_empty() && stopped.took.as_secs() < 30, "{:?}", stopped.took);
     cluster.end();
 }
+
+#[test]
+fn a_new_daemon_restarts_the_harmed_units_that_need_the_mount_and_status_lists_the_others() {
+    let needing =
+        |command: &str| format!("[Unit]\nRequiresMountsFor=DIR\n[Service]\nExecStart=/bin/sh -c '{command}'\n");
+    let writer = needing("exec 3>>DIR/log; echo unsynced >&3; exec sleep 600");
+    let mortal = needing("exec sleep 600");
+    let units = [
+        ("writer.service", writer.as_str()),
+        ("reader.service", &mortal),
+        ("enabled.service", &mortal),
+        ("manual.service", &mortal),
+        ("wrapper.service", &WRAPPER.replace("server", "enabled")),
+    ];
+    let (_watchdog, cluster) = booted("unit-dependents", 1, "commit=600", &units);
+    cluster.run(0, &["systemctl", "start", "writer", "reader", "wrapper", "manual"]).ok();
+    let main = |unit: &str| cluster.property(0, unit, "MainPID");
+    until("the writer has written", WAIT_MAX, || {
+        cluster.run(0, &["test", "-s", &format!("{}/log", cluster.dir())]).status == 0
+    });
+    let before = ["writer", "enabled", "reader"].map(main);
+    signal(cluster.daemon(0), Signal::KILL);
+    cluster.run(0, &["systemctl", "kill", "--signal=KILL", "enabled", "manual"]).ok();
+    for (unit, old) in ["writer", "enabled"].into_iter().zip(&before) {
+        until(&format!("{unit} runs again"), WAIT_MAX, || ![old, "0"].contains(&main(unit).as_str()));
+    }
+    let status = || cluster.run(0, &["lunfs", "status", &cluster.dir()]).stdout.split_whitespace().collect::<String>();
+    until("status lists the unit that was started by hand", WAIT_MAX, || status().contains("again:manual.service."));
+    assert_eq!([main("reader"), main("manual")], [before[2].as_str(), "0"]);
+    cluster.run(0, &["systemctl", "start", "manual"]).ok();
+    until("status lists no unit", WAIT_MAX, || !status().contains("manual.service"));
+    cluster.run(0, &["systemctl", "stop", "writer"]).ok();
+    cluster.end();
+}

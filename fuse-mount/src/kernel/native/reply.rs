@@ -216,7 +216,9 @@ impl FuseReply {
     fn send(&mut self, error: i32, parts: &[&[u8]]) {
         self.is_sent = true;
         // This precedes the reply, because the kernel may reuse the request ID as soon as it has that.
-        self.requests.end(self.unique);
+        let is_timed_out = self.requests.end(self.unique);
+        // Programs repeat a call after EINTR.
+        let error = if is_timed_out && error == -Errno::INTR.0 { -libc::ETIMEDOUT } else { error };
         match self.tracked.take() {
             Some(tracked) => tracked.reply(-error, &|errno| self.write(-errno, if errno == 0 { parts } else { &[] })),
             None => self.write(error, parts),

@@ -132,9 +132,13 @@ impl Tracker {
         Some(Loss { processes, process_count, ..loss })
     }
 
+    pub(crate) fn refused_processes(&self) -> Vec<u32> {
+        self.refused.members().iter().map(|it| it.pid).collect()
+    }
+
     /// The refused processes, and the inodes with a lost change whose authors are not among them.
     pub(crate) fn affected(&self) -> Option<(Vec<u32>, BTreeSet<FuseNodeId>)> {
-        Some((self.refused.members().iter().map(|it| it.pid).collect(), self.unattributed.get()?.clone()))
+        Some((self.refused_processes(), self.unattributed.get()?.clone()))
     }
 
     /// Ends the refusal and forgets the loss, which it returns. Revoked descriptors stay revoked.

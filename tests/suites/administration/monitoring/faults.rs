@@ -1,5 +1,7 @@
 //! Faults stay visible on every node until they are repaired or cleared, and status commands do not wait without limit.
 
+use std::process::{Command, Stdio};
+
 use cluster::area::layout::{Layout, START_BYTES};
 use lunfs_tests::cgroup::Cgroup;
 use lunfs_tests::command::finish;
@@ -123,7 +125,7 @@ fn status_and_df_answer_while_the_daemon_hangs() {
 }
 
 #[test]
-fn df_answers_while_a_failed_node_holds_the_root_directory() {
+fn df_and_generators_answer_while_a_failed_node_holds_the_root_directory() {
     let site = Site::new("faults-unfenced");
     let (a, far) = (site.mount("a", "rw"), site.mount_far("c", free_port()));
     fs::write(a.path("far"), "").unwrap();
@@ -137,13 +139,38 @@ fn df_answers_while_a_failed_node_holds_the_root_directory() {
     let space = &serde_json::from_str::<Value>(&bounded(r#""$1" df --json "$2""#).ok().stdout).unwrap()["volumes"][0];
     assert!(space["stale"] == true && space["free"].as_u64() > Some(0), "{space}");
     bounded(r#"stat -f "$2""#).ok();
+    let mut waiting = Command::new("stat").arg(a.dir()).stdout(Stdio::null()).spawn().unwrap();
+    assert_generator_times_out(&site, a.dir());
     std::thread::scope(|scope| {
         scope.spawn(|| assert!(bounded(r#"df "$2""#).status_is(&[1]).stderr.contains("timed out")));
         assert!(bounded("df").status_is(&[0, 1]).stdout.contains(a.dir().to_str().unwrap()));
     });
+    assert_eq!(waiting.try_wait().unwrap(), None, "any other program waits");
     lunfs(&[&"evict", &a.dir(), &"c", &"--confirm-dead"]).ok();
+    assert!(waiting.wait().unwrap().success());
     assert_eq!(json(&[&"df", &"--json", &a.dir()])["volumes"][0]["stale"], false);
     a.umount();
+}
+
+/// Runs stat(1) as a generator of systemd.
+fn assert_generator_times_out(site: &Site, path: &Path) {
+    let script = r#"install -D "$(type -P stat)" "$1/stat"; timeout -s KILL 30 "$1/stat" "$2""#;
+    let outcome = bash(script, [&site.scratch.path("system-generators"), path]).status_is(&[1]);
+    assert!(outcome.stderr.contains("timed out"), "{}", outcome.stderr);
+}
+
+#[test]
+fn a_generator_does_not_wait_for_a_new_daemon() {
+    let site = Site::new("faults-standby");
+    let mount = Detached::mount(site.volume.image(), site.scratch.path("a"), "rw");
+    let away = site.scratch.path("away.img");
+    fs::rename(site.volume.image(), &away).unwrap();
+    let old = mount.kill();
+    eventually("an attempt has failed", || lunfs(&[&"status", &mount.dir()]).stdout.contains("last attempt failed"));
+    assert_generator_times_out(&site, mount.dir());
+    fs::rename(&away, site.volume.image()).unwrap();
+    wait_for_successor(mount.dir(), old);
+    mount.umount();
 }
 
 /// A file name and a process name that must stay text.

@@ -1,0 +1,114 @@
+//! Starts the units that need a mount, after its disk was late or its daemon has failed. All functions block.
+
+use std::convert::Infallible;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use super::state::{DEPENDENTS, State};
+use super::{STATE_POLL, Unit, drop_in, sleep};
+use crate::clock::monotonic_micros;
+
+/// A program can take a while to die of an error, and systemd may be reloading, so each search is repeated for a minute.
+const ROUNDS: u32 = 12;
+const ROUND_PAUSE: Duration = Duration::from_secs(5);
+/// A daemon fails requests for a moment before its guardian notices the failure.
+const NOTICE_DELAY_MAX: Duration = Duration::from_secs(10);
+
+/// Starts the unit `mount` and its enabled dependents, as far as the boot has never started them.
+///
+/// # Errors
+/// systemctl keeps failing, or a unit does not start.
+pub fn start_late_units(mount: &str) -> Result<(), String> {
+    let unit = Unit::find(mount, Path::new("/dev")).ok_or("cannot find systemctl")?;
+    let round = || {
+        let mut units = unit.dependents(vec![mount.to_owned()])?;
+        // A dependent would start the mount that the operator has stopped.
+        if units.first().is_some_and(|mount| mount.is_stopped() && mount.number("ActiveExitTimestampMonotonic") != 0) {
+            return Ok(());
+        }
+        units.retain(|it| it.number("InactiveExitTimestampMonotonic") == 0 && !it.was_skipped() && unit.is_enabled(it));
+        unit.run_job("start", &units)
+    };
+    (1..ROUNDS).fold(round(), |result, _| {
+        result.or_else(|_| {
+            std::thread::sleep(ROUND_PAUSE);
+            round()
+        })
+    })
+}
+
+/// Restarts each service that needs one of the mount `points` and has a `refused` process, or is enabled and has failed
+/// during the `outage` that has just ended. `report` gets the services that remain stopped, until it returns false.
+pub fn restart_harmed_units(
+    points: &[PathBuf],
+    outage: Duration,
+    refused: impl Fn() -> Vec<u32>,
+    report: impl Fn(Vec<String>) -> bool,
+) {
+    let began = monotonic_micros().saturating_sub((outage + NOTICE_DELAY_MAX).as_micros().try_into().unwrap_or(0));
+    let has_stopped = |unit: &State| unit.is_stopped() && unit.number("InactiveEnterTimestampMonotonic") >= began;
+    let Some(unit) = points.first().and_then(|point| Unit::find("", point)) else { return };
+    for round in 1.. {
+        // systemctl takes a path for the name of its mount unit.
+        if let Ok(mut units) = unit.dependents(points.iter().map(|point| point.display().to_string()).collect()) {
+            // A job must not run a second time, and a service of lunfs has a supervisor.
+            units.retain(|it| it.is_service() && it.get("Type") != "oneshot" && !drop_in::is_confined(it));
+            let stopped = Vec::from_iter(units.iter().filter(|it| has_stopped(it)).map(|it| it.id().to_owned()));
+            let is_done = round > ROUNDS && stopped.is_empty();
+            if !report(stopped) || is_done {
+                return;
+            }
+            let refused = refused();
+            let is_refused =
+                |it: &State| it.processes().iter().any(|pid| refused.contains(&pid.as_raw_pid().cast_unsigned()));
+            units.retain(|it| {
+                !it.has_job() && is_refused(it) || it.has_failed() && has_stopped(it) && unit.is_enabled(it)
+            });
+            if round <= ROUNDS
+                && let Err(error) = unit.run_job("restart", &units)
+            {
+                tracing::warn!(error, "cannot restart the units that need the volume");
+            }
+        }
+        std::thread::sleep(ROUND_PAUSE);
+    }
+}
+
+/// Whether the unit `mount` is tied to a disk that is missing, other than during a shutdown.
+#[must_use]
+pub fn is_stopping_with_disk(mount: &str) -> bool {
+    let Some(unit) = Unit::find(mount, Path::new("/dev")) else { return false };
+    let Ok(Ok(states)) = unit.systemctl.show(&unit.members, &mut sleep) else { return false };
+    let mut disks = states.iter().map(|state| Path::new(state.get("What")));
+    disks.any(|disk| disk.starts_with("/dev") && !disk.exists()) && unit.is_host_stopping(&mut sleep) == Ok(false)
+}
+
+impl Unit {
+    /// The `mounts`, and the units that need them. A mount without an fstab line is only ordered before its services.
+    fn dependents(&self, mounts: Vec<String>) -> Result<Vec<State>, String> {
+        let related = |unit: &State| {
+            let mut later = unit.units(&["Before"]);
+            later.retain(|name| unit.id().ends_with(".mount") && name.ends_with(".service"));
+            [unit.units(DEPENDENTS), later].concat()
+        };
+        let Ok(units) = self.search(mounts, related, &mut sleep);
+        units
+    }
+
+    /// Whether a running unit wants `unit`. Any other may belong to a cluster manager that has started it elsewhere.
+    fn is_enabled(&self, unit: &State) -> bool {
+        let Ok(parents) = self.search(unit.units(&["WantedBy", "RequiredBy"]), |_| Vec::new(), &mut sleep);
+        parents.is_ok_and(|parents| parents.iter().any(|it| !it.is_stopped() && !it.id().ends_with(".device")))
+    }
+
+    fn run_job(&self, job: &str, units: &[State]) -> Result<(), String> {
+        let names = Vec::from_iter(units.iter().map(|unit| unit.id().to_owned()));
+        if names.is_empty() {
+            return Ok(());
+        }
+        tracing::warn!(job, units = names.join(" "), "starting the systemd units that need the volume");
+        // A start can take minutes, during which the host has other work.
+        let Ok(result) = self.systemctl.run_job::<Infallible>(job, &names, &mut |_| sleep(STATE_POLL));
+        result.map(drop)
+    }
+}
