@@ -77,6 +77,9 @@ impl Fences {
     /// reports use this.
     #[doc(hidden)]
     pub const REBOOT: Self = Self(32);
+    /// The node has its machine reset if a fencing test requests that. 0.4.0 and earlier only hang.
+    #[doc(hidden)]
+    pub const RESET_TEST: Self = Self(64);
 
     /// Whether all flags of `other` are set.
     #[must_use]

@@ -104,6 +104,8 @@ struct RawTestRequest {
     /// Zero if the request does not name the testing node.
     tester: U64,
     tester_slot: u8,
+    /// Nonzero if the victim is to have its machine reset.
+    wants_reset: u8,
 }
 
 /// The content of the three sectors.
@@ -118,6 +120,9 @@ pub struct Stored {
     /// The node that runs the test. Late 0.1.0 does not record it.
     #[doc(hidden)]
     pub tester: Option<(SlotNo, Nonce)>,
+    /// The test is of the method `reboot`, so the victim is to have its machine reset.
+    #[doc(hidden)]
+    pub wants_reset: bool,
     sequence: u64,
     /// Index of the copy that `policy` comes from.
     copy: u64,
@@ -134,13 +139,14 @@ impl Stored {
             seal.open_as(FENCE_TEST, sector_offset(layout, TEST_SECTOR), record(TEST_SECTOR)).unwrap_or_default();
         let raw = RawTestRequest::read_from_prefix(body).ok().map(|(raw, _)| raw);
         let tester = raw.filter(|raw| raw.tester != 0).map(|raw| (SlotNo(raw.tester_slot), Nonce(raw.tester.get())));
+        let wants_reset = raw.is_some_and(|raw| raw.wants_reset != 0);
         let test = raw.map(|raw| TestRequest {
             victim: Nonce(raw.victim.get()),
             id: raw.id.get(),
             limit_s: raw.limit_s.get(),
         });
         let (copy, (sequence, policy)) = newest.unwrap_or_default();
-        Self { policy, corruption: flaw.filter(|_| newest.is_none()), test, tester, sequence, copy }
+        Self { policy, corruption: flaw.filter(|_| newest.is_none()), test, tester, wants_reset, sequence, copy }
     }
 }
 
@@ -174,7 +180,7 @@ impl Area {
     /// # Errors
     /// The write failed.
     pub async fn set_test_request(&self, request: Option<TestRequest>) -> Result<(), DeviceError> {
-        self.set_test_request_by(None, request).await
+        self.set_test_request_by(None, request, false).await
     }
 
     /// As `set_test_request`, for a request that expires when the heartbeats of `tester` stop.
@@ -186,6 +192,7 @@ impl Area {
         &self,
         tester: Option<NodeId>,
         request: Option<TestRequest>,
+        wants_reset: bool,
     ) -> Result<(), DeviceError> {
         let (tester, tester_slot) = tester.map_or((U64::ZERO, 0), |node| (node.nonce.0.into(), node.slot.0));
         let header = self.header();
@@ -193,8 +200,14 @@ impl Area {
         let Some(TestRequest { victim, id, limit_s }) = request else {
             return self.write(offset, &unsealed_record(SECTOR_BYTES, &0_u8)).await;
         };
-        let raw =
-            RawTestRequest { victim: victim.0.into(), id: id.into(), limit_s: limit_s.into(), tester, tester_slot };
+        let raw = RawTestRequest {
+            victim: victim.0.into(),
+            id: id.into(),
+            limit_s: limit_s.into(),
+            tester,
+            tester_slot,
+            wants_reset: wants_reset.into(),
+        };
         let mut record = unsealed_record(SECTOR_BYTES, &raw);
         header.seal.close_as(FENCE_TEST, offset, &mut record);
         self.write(offset, &record).await

@@ -2,8 +2,8 @@
 //!
 //! A healthy node that is evicted confirms that itself, which would test no method. The victim therefore holds back its
 //! cluster area I/O and its datagrams, and leaves its watchdog armed, until the request on the disk is withdrawn. Its
-//! lease gate closes as in any stall, so a method that fails harms no data. If only the method `reboot` covers it, it
-//! also stops systemd.
+//! lease gate closes as in any stall, so a method that fails harms no data. To test the method `reboot`, the tester
+//! has it stop systemd too.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -127,14 +127,14 @@ impl FencingMember {
     pub(super) async fn obey_test_request(&self) {
         let fencer = &self.fencer;
         let nonce = self.inspect(|node| node.membership().nonce());
-        let Some(request) = fencer.setup.lock().stored.test.filter(|request| request.victim == nonce) else { return };
+        let stored = fencer.setup.lock().stored;
+        let Some(request) = stored.test.filter(|request| request.victim == nonce) else { return };
         if fencer.drill.obeyed.lock().replace(request) == Some(request) {
             return;
         }
         tracing::warn!("lunfs fence test was run against this node; simulating a hang until it is fenced");
-        let needs_reset = self.has_only_reboot(|coverage| coverage.is_local);
         fencer.drill.is_hanging.send_replace(true);
-        if needs_reset {
+        if stored.wants_reset {
             match super::reboot::provoke_reset().await {
                 Ok(()) => {
                     tracing::error!("the watchdog has not reset this machine, so the method reboot does not count")
@@ -180,7 +180,7 @@ impl FencingMember {
     /// Has the member with this name or ID simulate a hang, and waits until it is fenced and recovered.
     pub(crate) async fn test_fencing(&self, name: &str) -> Result<FenceTest, ErrorReply> {
         self.refresh_fencing(super::setup::AgentCheck::IfChanged).await.map_err(|error| disk_failed(&error))?;
-        let victim = self.choose_victim(name)?;
+        let (victim, awaits_reboot) = self.choose_victim(name)?;
         let running = &self.fencer.drill.running;
         {
             let mut running = running.lock();
@@ -189,12 +189,13 @@ impl FencingMember {
             }
             *running = Some(TestProgress { victim: victim.node, evicted_at: None, fenced: None, failures: Vec::new() });
         }
-        let result = self.run_test(&victim).await;
+        let result = self.run_test(&victim, awaits_reboot).await;
         *running.lock() = None;
         result
     }
 
-    fn choose_victim(&self, name: &str) -> Result<PeerStatus, ErrorReply> {
+    /// The victim, and whether only the method `reboot` covers it.
+    fn choose_victim(&self, name: &str) -> Result<(PeerStatus, bool), ErrorReply> {
         let (statuses, nonce) =
             self.inspect(|node| (node.membership().peer_statuses(now()), node.membership().nonce()));
         let invalid = |problem: &str| refusal(Errno::INVAL, format!("{}: {problem}", name.escape_debug()));
@@ -212,22 +213,29 @@ impl FencingMember {
         if victim.node == own.node {
             return Err(invalid("a node cannot fence itself; run the test on another node"));
         }
-        if self.methods_against(&own.person, &victim.person).is_empty() && !victim.person.fences.has(Fences::REBOOT) {
+        let awaits_reboot = self.methods_against(&own.person, &victim.person).is_empty();
+        // The reset of this node's own machine would end the test.
+        if awaits_reboot
+            && (!victim.person.fences.has(Fences::REBOOT) || own.person.host.same_boot(&victim.person.host))
+        {
             return Err(invalid("this node has no fencing method against it; see lunfs fence show"));
         }
-        Ok(victim.clone())
+        if awaits_reboot && !victim.person.fences.has(Fences::RESET_TEST) {
+            return Err(invalid("its version of lunfs cannot test the method reboot; upgrade that node"));
+        }
+        Ok((victim.clone(), awaits_reboot))
     }
 
-    async fn run_test(&self, victim: &PeerStatus) -> Result<FenceTest, ErrorReply> {
+    async fn run_test(&self, victim: &PeerStatus, awaits_reboot: bool) -> Result<FenceTest, ErrorReply> {
         let area = &self.fencer.area;
         let name = &victim.person.name;
         let limit = HANG_MAX + Duration::from_micros(victim.person.watchdog.0);
         let limit_s = u32::try_from(limit.as_secs()).unwrap_or(u32::MAX);
         let request = TestRequest { victim: victim.node.nonce, id: crate::linux::random(), limit_s };
-        let awaits_reboot = self.has_only_reboot(|coverage| coverage.id == victim.node.to_string());
         let first_epoch = self.inspect(|node| node.membership().epoch().number);
         tracing::warn!(node = %name, "fencing test started");
-        let requested = area.set_test_request_by(self.inspect(|node| node.membership().member()), Some(request)).await;
+        let tester = self.inspect(|node| node.membership().member());
+        let requested = area.set_test_request_by(tester, Some(request), awaits_reboot).await;
         let waited = match requested {
             Ok(()) => tokio::time::timeout(limit, self.wait_for_recovery(victim.node, awaits_reboot)).await,
             Err(ref error) => Ok(Err(format!("cannot write the request: {error}"))),

@@ -171,7 +171,10 @@ impl FencingMember {
         let relies_on_watchdog = self.fencer.agent().is_some_and(|agent| agent.relies_on_watchdog());
         self.announce_fences(Fences::UNSAFE_AGENT, relies_on_watchdog && *IS_GUEST);
         let device = self.fencer.options.device.as_deref();
-        self.announce_fences(Fences::REBOOT, device.is_some_and(|device| self.fencer.reboot.covers(device)));
+        self.announce_fences(
+            Fences::REBOOT.with(Fences::RESET_TEST),
+            device.is_some_and(|device| self.fencer.reboot.covers(device)),
+        );
         self.handle_stall(self.methods_with(self.fencer.watchdog().as_deref()));
     }
 

@@ -147,11 +147,6 @@ impl FencingMember {
         }
     }
 
-    /// Whether only the method `reboot` covers the member that `is_node` selects.
-    pub(super) fn has_only_reboot(&self, is_node: impl Fn(&Coverage) -> bool) -> bool {
-        self.coverage("").0.iter().any(|node| is_node(node) && node.methods == [REBOOT])
-    }
-
     /// The methods against each member, and a problem if a failure would need an operator.
     fn coverage(&self, volume: &str) -> (Vec<Coverage>, Vec<String>) {
         let (mut members, nonce) =
