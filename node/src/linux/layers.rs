@@ -8,6 +8,9 @@ use std::fmt;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+use std::time::{Duration, Instant};
+
+use rustix::process::{Pid, Signal};
 
 /// The most block devices that are examined under one volume.
 const DEVICES_MAX: usize = 256;
@@ -17,7 +20,27 @@ const SHAREABLE_MD_LEVELS: [&str; 2] = ["raid0", "linear"];
 const SHAREABLE_MAPS: [&str; 2] = ["mpath-", "part"];
 /// Includes absolute paths, because mount(8) removes `PATH`.
 const DMSETUP: [&str; 3] = ["dmsetup", "/usr/sbin/dmsetup", "/sbin/dmsetup"];
-const LVCHANGE: [&str; 3] = ["lvchange", "/usr/sbin/lvchange", "/sbin/lvchange"];
+const SYSTEM_PATH: &str = "/usr/local/sbin:/usr/sbin:/usr/bin:/sbin:/bin";
+/// LVM reads every disk of the machine, and a multipath device without paths can block it without limit.
+const REFRESH_MAX: Duration = Duration::from_secs(30);
+const REFRESH_POLL: Duration = Duration::from_millis(50);
+
+/// LVM finds the disk by its UUID, and refuses a volume of which a part is missing. Returns whether it has succeeded.
+fn refresh_logical_volume(path: &str) -> bool {
+    let mut command = Command::new("lvchange");
+    command.args(["--refresh", path]).env("PATH", SYSTEM_PATH).stdin(Stdio::null()).stdout(Stdio::null());
+    let Ok(mut lvchange) = command.stderr(Stdio::null()).spawn() else { return false };
+    let began = Instant::now();
+    while began.elapsed() < REFRESH_MAX {
+        if let Ok(Some(status)) = lvchange.try_wait() {
+            return status.success();
+        }
+        std::thread::sleep(REFRESH_POLL);
+    }
+    // After SIGKILL the volume could remain suspended. LVM defers SIGTERM until it has resumed it.
+    rustix::process::kill_process(Pid::from_child(&lvchange), Signal::TERM).ok();
+    false
+}
 
 /// A device that is not known to be shareable.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -126,9 +149,7 @@ impl DeviceStack {
             let path = format!("/dev/mapper/{name}");
             let uuid = attribute(device, "dm/uuid");
             let remedy = if uuid.starts_with("LVM-") {
-                // LVM finds the disk by its UUID, and refuses a volume of which a part is missing.
-                let run = |program| Command::new(program).args(["--refresh", &path]).stdin(Stdio::null()).output().ok();
-                if LVCHANGE.into_iter().find_map(run).is_some_and(|output| output.status.success()) {
+                if refresh_logical_volume(&path) {
                     continue;
                 }
                 format!("lunfs refreshes it when the disk is back; if not, run: lvchange --refresh {path}")
