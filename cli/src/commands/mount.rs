@@ -223,8 +223,8 @@ impl Run for MountCommand {
     }
 }
 
-/// Whether the volume is already on this mount point, under a link to the disk in fstab. `mount -a` does not recognize such a
-/// mount, so it calls this helper again.
+/// Whether the volume is already on this mount point, under a link to the disk in fstab. `mount -a` does not recognize
+/// such a mount, so it calls this helper again.
 fn is_mounted_by_link(request: &MountRequest) -> bool {
     let Ok(mount) = mounts::target::find_mount(&request.target) else { return false };
     mounts::spec::resolve(&request.spec).is_ok_and(|device| device == mount.source)

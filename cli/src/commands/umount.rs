@@ -47,7 +47,7 @@ pub(crate) struct Umount {
 
 impl Run for Umount {
     fn run(self) -> anyhow::Result<ExitCode> {
-        if crate::systemd::is_stopping_with_disk() {
+        if crate::systemd::is_stopping_with_disk(&self.target) {
             let target = self.target.display();
             eprintln!("{NAME}: {target} stays mounted and waits for its disk; to give that up, run umount");
             return Ok(status::FAILED.into());

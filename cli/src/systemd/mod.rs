@@ -9,7 +9,7 @@ use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-use mounts::fstab::Line;
+use mounts::fstab::{self, Line};
 use support::proc;
 
 pub(crate) use self::generator::script;
@@ -59,11 +59,12 @@ fn mount_stem(line: &Line) -> String {
     unit_stem(&if is_mounted { path } else { path.canonicalize().unwrap_or(path) })
 }
 
-/// Whether systemd unmounts a volume because its disk is missing. It does that to a mount made by 0.4.0 or earlier.
-pub(crate) fn is_stopping_with_disk() -> bool {
+/// Whether systemd unmounts a shared volume because its disk is missing, as it does with a mount of 0.4.0 or earlier.
+pub(crate) fn is_stopping_with_disk(target: &Path) -> bool {
+    let is_shared = |line: &Line| mount_stem(line) == unit_stem(target) && !line.is_single();
     let groups = proc::text("self", "cgroup").unwrap_or_default();
-    let mut units = groups.lines().filter_map(|line| line.rsplit('/').next());
-    units.find(|unit| unit.ends_with(".mount")).is_some_and(service::is_stopping_with_disk)
+    let unit = groups.lines().filter_map(|line| line.rsplit('/').next()).find(|unit| unit.ends_with(".mount"));
+    unit.is_some_and(service::is_stopping_with_disk) && fstab::lines().is_ok_and(|lines| lines.iter().any(is_shared))
 }
 
 #[cfg(test)]

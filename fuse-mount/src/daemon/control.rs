@@ -91,7 +91,8 @@ pub(crate) struct ControlServer {
     pub(crate) runner_file: Option<PathBuf>,
     pub(crate) lock_lister: LockLister,
     pub(super) guardian: Weak<GuardianHandle>,
-    pub(super) stopped_units: super::dependents::StoppedUnits,
+    /// See [`super::dependents::list_of`].
+    pub(super) stopped_units: PathBuf,
 }
 
 /// The state of a client while one of its requests runs.
@@ -261,7 +262,7 @@ impl ControlServer {
             }
             ExtendedCommand::Clear => {
                 self.runner_file.as_deref().into_iter().for_each(program::clear_failure);
-                self.stopped_units.clear();
+                std::fs::remove_file(&self.stopped_units).ok();
                 let late = "the disk does not respond, or this node has no lease; see 'lunfs status'";
                 let mut outcome =
                     self.faults.clear().await.ok_or_else(|| error_reply(Errno::TIMEDOUT, late.to_owned()))?;
@@ -314,7 +315,8 @@ impl ControlServer {
         symptoms.last_scrub = last_scrub.flatten();
         symptoms.event_program = self.runner_file.as_deref().map(program::state);
         symptoms.lacks_guardian = self.tracker.is_some() && !self.guardian.upgrade().is_some_and(|it| it.is_running());
-        symptoms.stopped_units = self.stopped_units.names();
+        let stopped_units = std::fs::read_to_string(&self.stopped_units).unwrap_or_default();
+        symptoms.stopped_units = stopped_units.lines().map(str::to_owned).collect();
         symptoms.keeps_last_scrub = self.roster.is_some();
         symptoms
     }

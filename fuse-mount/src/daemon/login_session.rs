@@ -1,14 +1,11 @@
 //! Moves the daemon out of the login session or the service that ran the mount command. systemd kills all their
 //! processes when they stop.
 
-use std::path::Path;
 use std::process::{Command, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
 
 use support::proc;
 
-/// This directory exists if the host runs systemd.
-const SYSTEMD: &str = "/run/systemd/system";
 /// The control groups of login sessions and user services are below this one.
 const USERS: &str = "/user.slice/";
 /// How long systemd may take to move the process.
@@ -25,7 +22,7 @@ pub(super) fn leave() {
 /// Moves this process into a scope unit of its own, if the host runs systemd.
 #[doc(hidden)]
 pub fn enter_own_scope() {
-    if !Path::new(SYSTEMD).exists() {
+    if !mounts::fstab::has_systemd() {
         return;
     }
     let pid = std::process::id().to_string();

@@ -11,7 +11,7 @@ use super::attach::{Attached, log_start, start_tracking, watch_peers};
 use super::control::ControlServer;
 use super::control_socket::ControlSocket;
 use super::copies::TreeCopies;
-use super::dependents::StoppedUnits;
+use super::dependents;
 use super::directory_locks::DirectoryLocks;
 use super::events::EventTasks;
 use super::faults::{FaultPublisher, FaultSources};
@@ -76,11 +76,14 @@ impl ActiveMount {
         if volume.mode.is_shared() {
             super::managers::limit_waits(&attached.session.in_flight());
         }
-        let stopped_units = StoppedUnits::default();
-        if let Some(tracker) = &tracker
-            && inheritance.is_some_and(|inheritance| !inheritance.report.is_restart)
-        {
-            stopped_units.restart_dependents(fs, tracker, outage);
+        let stopped_units = dependents::list_of(fs);
+        match inheritance.zip(tracker.as_ref()).filter(|_| mounts::fstab::has_systemd()) {
+            Some((inheritance, tracker)) if !inheritance.report.is_restart => {
+                dependents::restart(fs, tracker, Some(outage))
+            }
+            Some((_, tracker)) if stopped_units.exists() => dependents::restart(fs, tracker, None),
+            // An earlier mount with the same device number may have left the file.
+            _ => _ = std::fs::remove_file(&stopped_units),
         }
         let _entered = runtime.enter();
         runtime.spawn(super::budget::enforce(Arc::clone(&volume.fs), attached.session.notifier(), fs));

@@ -1,7 +1,9 @@
 //! Starts the units that need a mount, after its disk was late or its daemon has failed. All functions block.
 
 use std::convert::Infallible;
-use std::path::{Path, PathBuf};
+use std::fs::{File, remove_file};
+use std::io::Write;
+use std::path::Path;
 use std::time::Duration;
 
 use super::state::{DEPENDENTS, State};
@@ -38,40 +40,49 @@ pub fn start_late_units(mount: &str) -> Result<(), String> {
 }
 
 /// Restarts each service that needs one of the mount `points` and has a `refused` process, or is enabled and has failed
-/// during the `outage` that has just ended. `report` gets the services that remain stopped, until it returns false.
-pub fn restart_harmed_units(
-    points: &[PathBuf],
-    outage: Duration,
-    refused: impl Fn() -> Vec<u32>,
-    report: impl Fn(Vec<String>) -> bool,
-) {
-    let began = monotonic_micros().saturating_sub((outage + NOTICE_DELAY_MAX).as_micros().try_into().unwrap_or(0));
-    let has_stopped = |unit: &State| unit.is_stopped() && unit.number("InactiveEnterTimestampMonotonic") >= began;
-    let Some(unit) = points.first().and_then(|point| Unit::find("", point)) else { return };
+/// during the `outage` that has just ended. The file `list` names the services that remain stopped, also for the next
+/// daemon. Returns when they all run, or the file has been removed.
+pub fn restart_harmed_units(points: &[String], outage: Option<Duration>, list: &Path, refused: impl Fn() -> Vec<u32>) {
+    let Some(unit) = Unit::find("", Path::new("/dev")) else { return };
+    let ago = |time: Duration| monotonic_micros().saturating_sub(time.as_micros().try_into().unwrap_or(0));
+    let began = outage.map_or(u64::MAX, |outage| ago(outage + NOTICE_DELAY_MAX));
+    let has_stopped = |it: &State| it.is_stopped() && it.number("InactiveEnterTimestampMonotonic") >= began;
+    // With KillMode=process, a refused process outlives each restart.
+    let mut restarted = Vec::new();
     for round in 1.. {
+        let Ok(listed) = std::fs::read_to_string(list) else { return };
+        let listed = Vec::from_iter(listed.lines().map(str::to_owned));
         // systemctl takes a path for the name of its mount unit.
-        if let Ok(mut units) = unit.dependents(points.iter().map(|point| point.display().to_string()).collect()) {
+        let result = unit.dependents([points, &listed].concat()).and_then(|mut units| {
             // A job must not run a second time, and a service of lunfs has a supervisor.
             units.retain(|it| it.is_service() && it.get("Type") != "oneshot" && !drop_in::is_confined(it));
-            let stopped = Vec::from_iter(units.iter().filter(|it| has_stopped(it)).map(|it| it.id().to_owned()));
-            let is_done = round > ROUNDS && stopped.is_empty();
-            if !report(stopped) || is_done {
-                return;
-            }
+            let is_listed = |it: &&State| has_stopped(it) || it.is_stopped() && listed.iter().any(|id| id == it.id());
+            let text: String = units.iter().filter(is_listed).map(|it| format!("{}\n", it.id())).collect();
+            let written = if round > ROUNDS && text.is_empty() { remove_file(list) } else { overwrite(list, &text) };
             let refused = refused();
-            let is_refused =
-                |it: &State| it.processes().iter().any(|pid| refused.contains(&pid.as_raw_pid().cast_unsigned()));
             units.retain(|it| {
-                !it.has_job() && is_refused(it) || it.has_failed() && has_stopped(it) && unit.is_enabled(it)
+                let is_refused = it.processes().iter().any(|pid| refused.contains(&pid.as_raw_pid().cast_unsigned()));
+                let is_harmed =
+                    is_refused && !it.is_stopped() && !it.has_job() && !restarted.contains(&it.id().to_owned());
+                // An operator's stop of a blocked service ends in a timeout.
+                let has_failed = it.has_failed() && has_stopped(it) && it.get("Result") != "timeout";
+                round <= ROUNDS && (is_harmed || has_failed && unit.is_enabled(it))
             });
-            if round <= ROUNDS
-                && let Err(error) = unit.run_job("restart", &units)
-            {
-                tracing::warn!(error, "cannot restart the units that need the volume");
-            }
+            restarted.extend(units.iter().map(|it| it.id().to_owned()));
+            unit.run_job("restart", &units).and(written.map_err(|error| error.to_string()))
+        });
+        if let Err(error) = result {
+            tracing::warn!(error, "cannot restart or list the systemd units that need the volume");
         }
         std::thread::sleep(ROUND_PAUSE);
     }
+}
+
+/// Creates no file, because `lunfs clear` may just have removed it, and never leaves it empty for a reader.
+fn overwrite(path: &Path, text: &str) -> std::io::Result<()> {
+    let mut file = File::options().write(true).open(path)?;
+    file.write_all(text.as_bytes())?;
+    file.set_len(text.len() as u64)
 }
 
 /// Whether the unit `mount` is tied to a disk that is missing, other than during a shutdown.

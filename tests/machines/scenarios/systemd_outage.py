@@ -27,12 +27,12 @@ lunfs sync /mydata; systemctl daemon-reload; systemctl enable --now postgresql
 """
 # It copies the numbers of the committed rows to the host.
 CLIENT = """cd /; while sleep 2; do
-    curl --silent --max-time 5 localhost >/dev/null
+    curl --silent --max-time 5 localhost >/dev/null || :
     runuser -u postgres -- psql -qtAc 'insert into commits default values returning number' >> /out/commits || :
 done"""
 # What the upgrade of systemd or libc does, and that of lunfs.
 UPGRADE = "systemctl daemon-reexec; systemctl restart systemd-journald systemd-logind; dpkg -i /host/packages/*.deb"
-LOCAL_FILES = "mount --bind / /mnt; find /mnt/mydata /mnt/var/www /mnt/var/lib/postgresql -mindepth 1 -type f; umount /mnt"
+LOCAL_FILES = "mount --bind / /mnt; (cd /mnt; find mydata var/www var/lib/postgresql -type f); umount /mnt"
 
 
 def query(node: Guest, statement: str) -> str:

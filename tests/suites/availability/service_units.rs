@@ -240,6 +240,8 @@ fn a_new_daemon_restarts_the_harmed_units_that_need_the_mount_and_status_lists_t
     }
     let status = || cluster.run(0, &["lunfs", "status", &cluster.dir()]).stdout.split_whitespace().collect::<String>();
     until("status lists the unit that was started by hand", WAIT_MAX, || status().contains("again:manual.service."));
+    cluster.run(0, &["lunfs", "restart", &cluster.dir()]).ok();
+    assert!(status().contains("again:manual.service."), "{}", status());
     assert_eq!([main("reader"), main("manual")], [before[2].as_str(), "0"]);
     cluster.run(0, &["systemctl", "start", "manual"]).ok();
     until("status lists no unit", WAIT_MAX, || !status().contains("manual.service"));
