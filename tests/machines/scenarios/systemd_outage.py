@@ -32,7 +32,8 @@ CLIENT = """cd /; while sleep 2; do
 done"""
 # What the upgrade of systemd or libc does, and that of lunfs.
 UPGRADE = "systemctl daemon-reexec; systemctl restart systemd-journald systemd-logind; dpkg -i /host/packages/*.deb"
-LOCAL_FILES = "mount --bind / /mnt; (cd /mnt; find mydata var/www var/lib/postgresql -type f); umount /mnt"
+# The changes of the directories that the mounts cover.
+LOCAL_FILES = "mount --bind / /mnt; (cd /mnt; find mydata var/www var/lib/postgresql -newer /run/began); umount /mnt"
 
 
 def query(node: Guest, statement: str) -> str:
@@ -50,7 +51,7 @@ def serves_page(node: Guest) -> bool:
 
 def check_outage(lab: Lab, nodes: list[Guest]) -> None:
     database = nodes[0]
-    boots = [node.run("cat /proc/sys/kernel/random/boot_id") for node in nodes]
+    boots = [node.run("touch /run/began; cat /proc/sys/kernel/random/boot_id") for node in nodes]
     concurrently(remove_disks, nodes)
     began = time.monotonic()
     for moment_s in 5, OUTAGE_S - 40:
@@ -79,7 +80,7 @@ def check_reboot_test(lab: Lab, tester: Guest, victim: Guest) -> None:
     attach_disks(victim)
     wait_until("the test ends", (tester.directory / "tested").exists, 300)
     result = " ".join((tester.directory / "test").read_text().split())
-    lab.check("method: reboot" in result, f"lunfs fence test proves the watchdog: {result}")
+    lab.check("method reboot" in result, f"lunfs fence test proves the watchdog: {result}")
 
 
 def run(lab: Lab) -> None:
