@@ -12,13 +12,14 @@
 
 use std::collections::VecDeque;
 use std::io;
-use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd};
 use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use io_uring::{IoUring, Probe, opcode, types};
 use parking_lot::{Mutex, MutexGuard};
+use rustix::event::{PollFd, PollFlags, poll};
 use rustix::io::Errno;
 use tokio::sync::oneshot;
 
@@ -231,14 +232,25 @@ impl Shared {
         }
     }
 
+    /// Waits for a completion. Once a thread has submitted a request, Linux counts all its time in io_uring_enter(2) as
+    /// I/O wait, so an idle node would show a CPU that waits for its disk.
+    fn wait(&self, is_idle: bool) -> io::Result<()> {
+        if is_idle {
+            // SAFETY: the ring owns the descriptor, and outlives this call.
+            let ring = unsafe { BorrowedFd::borrow_raw(self.ring.as_raw_fd()) };
+            return Ok(poll(&mut [PollFd::new(&ring, PollFlags::IN)], None).map(drop)?);
+        }
+        // SAFETY: no argument is passed, so none has to be valid.
+        unsafe { self.ring.submitter().enter::<()>(0, 1, ENTER_GETEVENTS, None) }.map(drop)
+    }
+
     /// The completion thread.
     fn run_completions(self: &Arc<Self>) {
         let mut events: Vec<(u64, i32)> = Vec::new();
         let mut completed: Vec<(RingRead, i32)> = Vec::new();
+        let mut is_idle = true;
         loop {
-            // SAFETY: no argument is passed, so none has to be valid.
-            let waited = unsafe { self.ring.submitter().enter::<()>(0, 1, ENTER_GETEVENTS, None) };
-            if let Err(error) = waited
+            if let Err(error) = self.wait(is_idle)
                 && error.raw_os_error() != Some(Errno::INTR.raw_os_error())
             {
                 tracing::warn!(%error, "waiting for io_uring completions failed; retrying");
@@ -263,7 +275,8 @@ impl Shared {
             {
                 self.begin(&mut state, request);
             }
-            let finished = state.closing && state.in_flight == 0 && state.backlog.is_empty();
+            is_idle = state.in_flight == 0;
+            let finished = state.closing && is_idle && state.backlog.is_empty();
             if state.held > 0 {
                 self.submit(state);
             } else {

@@ -4,6 +4,8 @@ import time
 
 from launcher import Cluster, Lab
 
+CPU_TIMES = "grep '^cpu ' /proc/stat; sleep 5; grep '^cpu ' /proc/stat"
+
 
 def run(lab: Lab) -> None:
     cluster = Cluster(lab, 2, "lio")
@@ -13,6 +15,9 @@ def run(lab: Lab) -> None:
         cluster.mount(node)
     one.run("echo first > /mydata/file; sync /mydata/file /mydata")
     lab.check(two.run("cat /mydata/file") == "first\n", "node2 reads the file that node1 wrote")
+
+    before, after = (int(line.split()[5]) for line in one.run(CPU_TIMES).splitlines())
+    lab.check(after - before < 250, f"an idle node waits for I/O in {after - before} of 500 ticks")
 
     one.run("echo second > /mydata/file; sync /mydata/file")
     one.power_off()
