@@ -119,7 +119,10 @@ pub fn first_change(requested: &Options, current: &Settings) -> Option<(String, 
     requested.mentioned.iter().find_map(|name| {
         let wanted = wanted.get(*name);
         let current = current.get(*name);
-        (wanted != current).then(|| (wanted.map_or_else(|| (*name).to_owned(), String::clone), current.cloned()))
+        // mount(8) quotes a context for some of its calls and not for others.
+        let unquoted = |option: Option<&String>| option.map(|option| option.replace('"', ""));
+        (unquoted(wanted) != unquoted(current))
+            .then(|| (wanted.map_or_else(|| (*name).to_owned(), String::clone), current.cloned()))
     })
 }
 
@@ -149,7 +152,7 @@ mod tests {
 
     #[test]
     fn only_a_mentioned_setting_that_differs_is_a_change() {
-        let current = of(&parse("single,commit=30,noacl,dirsync,norecovery,context=\"a,b\""));
+        let current = of(&parse("single,commit=30,noacl,dirsync,norecovery,context=\"a,b\",fscontext=\"c\""));
         for same in [
             "",
             "ro,noatime",
@@ -158,6 +161,7 @@ mod tests {
             "data=ordered",
             "quota=off,cache=256M",
             "context=\"a,b\"",
+            "fscontext=c",
             "single,lockproto=lock_nolock",
         ] {
             assert_eq!(first_change(&parse(same), &current), None, "{same}");
