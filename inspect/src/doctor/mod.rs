@@ -8,6 +8,7 @@ mod identity;
 mod kernel;
 mod multipath;
 mod network;
+mod selinux;
 mod storage;
 
 use std::path::Path;
@@ -104,6 +105,7 @@ pub fn examine_with(path: &Path, daemon: Option<&Daemon>, parser: OptionParser) 
     let mut findings = runtime.block_on(examined).with_context(|| text(path))?;
     findings.extend(fstab::check(path, parser));
     findings.extend(kernel::check(daemon));
+    findings.extend(selinux::check(daemon));
     if let Some((daemon, found)) = daemon.and_then(|daemon| Some((daemon, daemon.symptoms().ok()?))) {
         let place = shell::word(daemon.mounted_on());
         let affected = symptoms::describe(&found, &place, false).into_iter().map(|it| ("programs", it));
@@ -117,7 +119,7 @@ pub fn examine_with(path: &Path, daemon: Option<&Daemon>, parser: OptionParser) 
 #[doc(hidden)]
 #[must_use]
 pub fn examine_host() -> Vec<Finding> {
-    kernel::check(None)
+    kernel::check(None).into_iter().chain(selinux::check(None)).collect()
 }
 
 async fn examine_cluster(
