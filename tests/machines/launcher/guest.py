@@ -17,6 +17,8 @@ KERNEL_OPTIONS = (
     "console=ttyS0 loglevel=3 panic=-1 mitigations=off audit=0 apparmor=0 cryptomgr.notests no_timer_check "
     "tsc=reliable nowatchdog rcupdate.rcu_cpu_stall_suppress=1 init_on_alloc=0 printk.devkmsg=on"
 )
+# Without auditd, the kernel logs the denials, and would drop those of a burst.
+SELINUX_OPTIONS = "security=selinux audit=1 sysctl.kernel.printk_ratelimit=0 log_buf_len=4M"
 MOCK_ADDRESS = "10.77.9.100"
 BOOT_SECONDS = 300
 COMMAND_SECONDS = 120
@@ -47,6 +49,7 @@ class Hardware:
     # Only for a guest without peers.
     counted_time: bool = False
     qemu_arguments: Sequence[str] = ()
+    selinux: bool = False
     # The guest boots this image with systemd, instead of that of the platform.
     systemd_root: Path | None = None
     # The changes of its root filesystem outlast the boot.
@@ -77,14 +80,15 @@ class Guest:
         self.power_off()
         link = self._platform.switch.plug(self.number)
         ours, theirs = socket.socketpair()
-        self._qemu = qemu.Qemu(self._arguments(link.fileno(), theirs.fileno()), [link, theirs], self.directory)
+        program = qemu.ARM64_PROGRAM if self._platform.kernel.is_arm64 else qemu.PROGRAM
+        self._qemu = qemu.Qemu(self._arguments(link.fileno(), theirs.fileno()), [link, theirs], self.directory, program)
         agent = self._agent = Agent(self.name, ours, self.directory / "jobs")
         wait_until(f"{self.name} has booted", lambda: agent.ready or not self.running, BOOT_SECONDS, 0.05)
         if not agent.ready:
             logs = "".join(path.read_text(errors="replace")[-4000:] for path in self.directory.glob("*.log"))
             raise Failure(f"{self.name} did not boot:\n{logs}")
         if self._hardware.watchdog:
-            self.run("modprobe i6300esb")
+            self.run("modprobe i6300esb > /dev/null 2>&1")
         for step in self.on_boot:
             step(self)
 
@@ -153,17 +157,21 @@ class Guest:
         if platform.host_root:
             identity += " HOST_ROOT=1"
             shares.append(("root", Path("/"), ",readonly=on"))
+        if platform.kernel.is_arm64:
+            identity += " console=ttyAMA0"
         if hardware.systemd_root:
             identity += " SYSTEMD=1 net.ifnames=0 systemd.show_status=0"
         root = qemu.escape(hardware.systemd_root or platform.root)
         snapshot = "off" if hardware.keeps_root else "on"
         cpu, clock = qemu.accelerator(platform.kernel), qemu.clock_options()
-        if hardware.counted_time and cpu == qemu.EMULATION:
+        if hardware.counted_time and cpu != qemu.KVM:
             cpu, clock = (*cpu, *qemu.COUNTED_TIME), qemu.COUNTED_TIME_OPTIONS
+        # The kernel never enables auditing after `audit=0`.
+        options = KERNEL_OPTIONS.replace("audit=0", SELINUX_OPTIONS) if hardware.selinux else KERNEL_OPTIONS
         arguments = [
             *cpu, "-name", self.name, "-m", str(hardware.memory_mib),
             "-kernel", str(platform.kernel.image), "-initrd", str(platform.kernel.initramfs),
-            "-append", f"{KERNEL_OPTIONS} {clock} {identity}",
+            "-append", f"{options} {clock} {identity}",
             "-chardev", f"file,id=console,append=on,path={qemu.escape(self.directory)}/console.log",
             "-serial", "chardev:console",
             "-chardev", f"socket,id=agent,fd={agent}",

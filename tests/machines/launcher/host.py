@@ -6,6 +6,7 @@ import shlex
 import signal
 import subprocess
 import tempfile
+from collections.abc import Sequence
 from pathlib import Path
 
 from .errors import Failure
@@ -46,10 +47,10 @@ def mirror(security: bool = False) -> str:
     return found[0]
 
 
-def install_packages() -> None:
-    """Installs those of PACKAGES that are missing."""
+def install_packages(packages: Sequence[str] = PACKAGES) -> None:
+    """Installs those of `packages` that are missing."""
     listing = run("dpkg-query", "--show", "--showformat", "${db:Status-Status} ${Package}\n").splitlines()
-    missing = [name for name in PACKAGES if f"installed {name}" not in listing]
+    missing = [name for name in packages if f"installed {name}" not in listing]
     if not missing:
         return
     if os.geteuid() != 0:
@@ -58,13 +59,13 @@ def install_packages() -> None:
     run("apt-get", "update")
     install = ("env", "DEBIAN_FRONTEND=noninteractive", "apt-get", "install", "--yes", "--no-install-recommends")
     # qemu-utils from backports conflicts with the release's own qemu-system.
-    if "qemu-system-x86" in missing and "installed qemu-utils" in listing \
-            and "~bpo" in run("dpkg-query", "--show", "qemu-utils"):
+    emulators = [name for name in missing if name.startswith("qemu-system-")]
+    if emulators and "installed qemu-utils" in listing and "~bpo" in run("dpkg-query", "--show", "qemu-utils"):
         # apt on this machine may no longer have a source for backports.
         with tempfile.TemporaryDirectory() as work:
             options = apt_options(Path(work), suite(), f"{suite()}-backports")
             run("apt-get", *options, "--error-on=any", "update")
-            run(*install, *options, "--target-release", f"{suite()}-backports", "qemu-system-x86")
+            run(*install, *options, "--target-release", f"{suite()}-backports", *emulators)
     run(*install, *missing)
 
 

@@ -14,6 +14,10 @@ SYSTEMD_PACKAGES = (
     "apache2", "busybox", "curl", "dbus", "iproute2", "kmod", "lvm2", "multipath-tools", "postgresql", "procps",
     "python3", "systemd-sysv", "udev",
 )
+ARM64_PACKAGES = (
+    "acl", "attr", "busybox", "e2fsprogs", "fuse3", "gfs2-utils", "iproute2", "kmod", "mawk", "mount", "procps",
+    "python3", "sqlite3", "strace",
+)
 OPTIONS = (
     "--variant=apt",
     "--dpkgopt=force-unsafe-io",
@@ -27,10 +31,22 @@ def root_image() -> Path:
     return cache.entry("root", (host.suite(), PACKAGES, OPTIONS), lambda path: build(path, PACKAGES)) / "root.img"
 
 
-def systemd_image(suite: str) -> Path:
-    """An ext4 image of this Debian release with systemd."""
-    recipe = (suite, SYSTEMD_PACKAGES, OPTIONS)
-    return cache.entry("systemd", recipe, lambda path: build(path, SYSTEMD_PACKAGES, suite)) / "root.img"
+def systemd_image(suite: str, extra: tuple[str, ...] = ()) -> Path:
+    """An ext4 image of this Debian release with systemd, and with the packages `extra`."""
+    packages = SYSTEMD_PACKAGES + extra
+    return cache.entry("systemd", (suite, packages, OPTIONS), lambda path: build(path, packages, suite)) / "root.img"
+
+
+def arm64_image() -> Path:
+    """An ext4 image for arm64. Its packages are only unpacked, because their scripts would need an emulator."""
+    options = (
+        "--variant=extract", "--architectures=arm64", "--include=?essential",
+        "--hook-dir=/usr/share/mmdebstrap/hooks/merged-usr",
+        '--extract-hook=cd "$1"; for name in passwd group; do cp usr/share/base-passwd/$name.master etc/$name; done',
+        '--extract-hook=cd "$1"; ln -s mawk usr/bin/awk; mkdir -p usr/local/sbin mnt',
+    )
+    recipe = (host.suite(), ARM64_PACKAGES, options)
+    return cache.entry("arm64", recipe, lambda path: build(path, ARM64_PACKAGES, options=options)) / "root.img"
 
 
 def empty_image(directory: Path) -> Path:
@@ -41,13 +57,13 @@ def empty_image(directory: Path) -> Path:
     return path
 
 
-def build(directory: Path, packages: tuple[str, ...], suite: str = "") -> None:
+def build(directory: Path, packages: tuple[str, ...], suite: str = "", options: tuple[str, ...] = OPTIONS) -> None:
     """Makes `directory`/root.img."""
     archive, tree = directory / "root.tar", directory / "tree"
     # Through an archive: mmdebstrap then removes its own mounts and temporary tree, also after a failure.
-    host.run("mmdebstrap", *OPTIONS, f"--include={','.join(packages)}", suite or host.suite(), archive, host.mirror())
+    host.run("mmdebstrap", *options, f"--include={','.join(packages)}", suite or host.suite(), archive, host.mirror())
     tree.mkdir()
     host.run("tar", "--extract", "--numeric-owner", "--exclude=./dev/*", "--file", archive, "--directory", tree)
-    host.run("mkfs.ext4", "-q", "-O", "^has_journal,^metadata_csum", "-d", tree, directory / "root.img", "2G")
+    host.run("mkfs.ext4", "-q", "-O", "^has_journal,^metadata_csum", "-d", tree, directory / "root.img", "3G")
     shutil.rmtree(tree)
     archive.unlink()

@@ -1,6 +1,7 @@
 """The environment of one scenario: its directory, guests, network and checks."""
 
 import contextlib
+import dataclasses
 import shutil
 import socketserver
 import threading
@@ -33,6 +34,13 @@ class Lab(contextlib.ExitStack):
     def guest(self, name: str, number: int, hardware: Hardware | None = None) -> Guest:
         """Defines a guest with the address 10.77.0.`number`, without booting it."""
         guest = Guest(self._platform, name, number, self.directory / name, hardware or Hardware())
+        self.callback(guest.power_off)
+        return guest
+
+    def arm64_guest(self, name: str, number: int, kernel: Kernel, hardware: Hardware) -> Guest:
+        """The same on an arm64 `kernel`. It has no lunfs."""
+        platform = dataclasses.replace(self._platform, kernel=kernel, root=image.arm64_image())
+        guest = Guest(platform, name, number, self.directory / name, hardware)
         self.callback(guest.power_off)
         return guest
 

@@ -14,8 +14,11 @@ from pathlib import Path
 from .errors import Failure, PoweredOff
 from .kernel import Kernel
 
-PROGRAM = ("qemu-system-x86_64", "-machine", "q35,hpet=off,sata=off,smbus=off", "-nodefaults", "-no-user-config",
-           "-display", "none", "-no-reboot")
+OPTIONS = ("-nodefaults", "-no-user-config", "-display", "none", "-no-reboot")
+PROGRAM = ("qemu-system-x86_64", "-machine", "q35,hpet=off,sata=off,smbus=off", *OPTIONS)
+ARM64_PROGRAM = ("qemu-system-aarch64", "-machine", "virt,gic-version=3", *OPTIONS)
+# The CPU of Graviton2 and Ampere Altra. It has all page sizes, and no pointer authentication, which is slow to emulate.
+ARM64_EMULATION = ("-accel", "tcg,tb-size=256", "-cpu", "neoverse-n1")
 EMULATION = ("-accel", "tcg,tb-size=256", "-cpu", "Nehalem,+rdrand")
 KVM = ("-accel", "kvm", "-cpu", "host")
 # While the CPU is busy, each instruction advances the guest's clocks by 4 ns. The TSC counts those nanoseconds.
@@ -29,6 +32,8 @@ _PARENT = ThreadPoolExecutor(1)
 @functools.cache
 def accelerator(kernel: Kernel) -> tuple[str, ...]:
     """KVM if a kernel boots under it, as far as the search for its root: nested virtualisation often hangs instead."""
+    if kernel.is_arm64:
+        return ARM64_EMULATION
     if not os.access("/dev/kvm", os.R_OK | os.W_OK) or not re.search(r"\b(vmx|svm)\b", CPU_INFO.read_text()):
         return EMULATION
     probe = [*PROGRAM, *KVM, "-m", "256", "-kernel", str(kernel.image), "-serial", "stdio",
@@ -58,11 +63,12 @@ def escape(value: object) -> str:
 class Qemu:
     """The process exits when the guest powers off or resets."""
 
-    def __init__(self, arguments: list[str], sockets: list[socket.socket], directory: Path) -> None:
+    def __init__(self, arguments: list[str], sockets: list[socket.socket], directory: Path,
+                 program: tuple[str, ...] = PROGRAM) -> None:
         """Takes over `sockets`, which `arguments` name by file descriptor."""
         self._monitor, theirs = socket.socketpair()
         sockets = [*sockets, theirs]
-        command = ["setpriv", "--pdeathsig", "KILL", *PROGRAM, *arguments,
+        command = ["setpriv", "--pdeathsig", "KILL", *program, *arguments,
                    "-chardev", f"socket,id=monitor,fd={theirs.fileno()}", "-mon", "monitor,mode=control"]
         with open(directory / "qemu.log", "a") as log:
             self.process = _PARENT.submit(

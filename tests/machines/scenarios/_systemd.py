@@ -1,5 +1,6 @@
 """Guests with systemd and the Debian package, whose SCSI disks can come and go."""
 
+import dataclasses
 import time
 from collections.abc import Callable, Sequence
 
@@ -50,25 +51,27 @@ END
 """
 
 
-def make_guests(lab: Lab, suite: str, count: int, set_up: str = "") -> list[Guest]:
+def make_guests(lab: Lab, suite: str, count: int, set_up: str = "", packages: tuple[str, ...] = (),
+                hardware: Hardware | None = None, volume_size: str = "512M") -> list[Guest]:
     """Installs the package and runs `set_up` in an image, from which all guests boot. They have no disk yet."""
     root = lab.directory / "root.img"
-    host.run("cp", "--sparse=always", image.systemd_image(suite), root)
+    host.run("cp", "--sparse=always", image.systemd_image(suite, packages), root)
     host.run(host.REPOSITORY / "packaging/build", "--binary", programs.lunfs(), "--out", lab.share / "packages")
     installer = lab.guest("installer", 9, Hardware(systemd_root=root, keeps_root=True))
     installer.boot()
     installer.run("dpkg --install /host/packages/*.deb; systemctl disable --now apache2 postgresql", 300)
     installer.run("systemctl mask multipathd.service multipathd.socket")
     lab.note(installer.run("systemctl --version").splitlines()[0])
-    installer.run(f"{set_up}\necho u > /proc/sysrq-trigger; until grep ' / ext4 ro' /proc/mounts; do sleep 1; done")
+    installer.run(set_up, 900)
+    installer.run("echo u > /proc/sysrq-trigger; until grep ' / ext4 ro' /proc/mounts; do sleep 1; done")
     installer.power_off()
     arguments = ["-device", "virtio-scsi-pci"]
     for label in LABELS:
         disk = lab.directory / f"{label}.img"
-        host.run(programs.lunfs(), "mkfs", "-q", "-j", "3", "-J", "8", "-L", label, disk, "512M")
+        host.run(programs.lunfs(), "mkfs", "-q", "-j", "3", "-J", "8", "-L", label, disk, volume_size)
         file = f"file.driver=file,file.locking=off,file.cache.no-flush=on,file.filename={qemu.escape(disk)}"
         arguments += ["-blockdev", f"raw,node-name={label},{file}"]
-    hardware = Hardware(systemd_root=root, watchdog=True, qemu_arguments=arguments)
+    hardware = dataclasses.replace(hardware or Hardware(), systemd_root=root, watchdog=True, qemu_arguments=arguments)
     return [lab.guest(f"node{number}", number, hardware) for number in range(1, count + 1)]
 
 

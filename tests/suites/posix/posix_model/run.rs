@@ -78,6 +78,7 @@ pub(crate) fn stat_of(stat: &rustix::fs::Stat) -> Stat {
     Stat {
         kind,
         mode: stat.st_mode & 0o7777,
+        #[allow(clippy::useless_conversion)] // It has 32 bits on arm64.
         nlink: u32::try_from(stat.st_nlink).unwrap(),
         uid: stat.st_uid,
         gid: stat.st_gid,
