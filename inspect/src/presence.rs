@@ -1,6 +1,6 @@
 //! Determines from the cluster area alone which nodes have a volume mounted, and which did not unmount it.
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use std::time::{Duration, SystemTime};
 
 use cluster::area::Area;
@@ -53,8 +53,7 @@ pub fn live_ids(nodes: &[Node]) -> Vec<String> {
 /// Watches the heartbeats until each has advanced, or for one lease. Returns the last reading and the nodes in it.
 pub async fn observe(area: &Area) -> anyhow::Result<(Survey, Vec<Node>)> {
     let first = cluster_area::survey(area).await?;
-    let sequences: BTreeMap<Nonce, u64> =
-        heartbeats(&first).map(|heartbeat| (heartbeat.nonce, heartbeat.sequence)).collect();
+    let sequences = positions(&first);
     let times = heartbeats(&first).map(|heartbeat| heartbeat.lease).max().unwrap_or(Lease::MIN).times();
     let deadline = Instant::now() + Duration::from_micros(times.disk_silent().0);
     let mut survey = first;
@@ -82,20 +81,25 @@ fn heartbeats(survey: &Survey) -> impl Iterator<Item = &Heartbeat> {
     survey.slots.iter().filter_map(|slot| slot.beat.record.as_ref().ok())
 }
 
-/// `sequences` holds the heartbeat sequence numbers of the first reading.
-fn nodes(survey: &Survey, sequences: &BTreeMap<Nonce, u64>) -> Vec<Node> {
+/// The nonce and the sequence number of each heartbeat. A node that has given up a slot and taken another has two.
+fn positions(survey: &Survey) -> BTreeSet<(Nonce, u64)> {
+    heartbeats(survey).map(|heartbeat| (heartbeat.nonce, heartbeat.sequence)).collect()
+}
+
+/// `sequences` holds the [`positions`] of the first reading.
+fn nodes(survey: &Survey, sequences: &BTreeSet<(Nonce, u64)>) -> Vec<Node> {
     let none = Epoch::none(Lease::DEFAULT);
     let epoch = survey.epoch().unwrap_or(&none);
     survey.slots.iter().filter_map(|slot| node(slot, epoch, sequences)).collect()
 }
 
-fn node(slot: &Slot, epoch: &Epoch, sequences: &BTreeMap<Nonce, u64>) -> Option<Node> {
+fn node(slot: &Slot, epoch: &Epoch, sequences: &BTreeSet<(Nonce, u64)>) -> Option<Node> {
     let heartbeat = slot.beat.record.as_ref().ok();
     let id_of =
         |heartbeat: &Heartbeat| NodeId { slot: slot.number, generation: heartbeat.generation, nonce: heartbeat.nonce };
     let running =
         heartbeat.filter(|heartbeat| matches!(heartbeat.state, State::Founding | State::Member | State::Frozen));
-    if let Some(heartbeat) = running.filter(|heartbeat| sequences.get(&heartbeat.nonce) != Some(&heartbeat.sequence)) {
+    if let Some(heartbeat) = running.filter(|heartbeat| !sequences.contains(&(heartbeat.nonce, heartbeat.sequence))) {
         let presence = if heartbeat.state == State::Frozen { Presence::Suspended } else { Presence::Mounted };
         return Some(Node { id: id_of(heartbeat), descriptor: heartbeat.person.clone(), presence });
     }
@@ -115,4 +119,44 @@ fn node(slot: &Slot, epoch: &Epoch, sequences: &BTreeMap<Nonce, u64>) -> Option<
         .map(|heartbeat| &heartbeat.person)
         .or_else(|| Some(&registers.find(|copy| copy.nonce == id.nonce)?.person));
     Some(Node { id, descriptor: descriptor.cloned().unwrap_or_default(), presence })
+}
+
+#[cfg(test)]
+mod tests {
+    use cluster::area::Flaw;
+    use cluster::area::survey::DecodedRecord;
+    use cluster::id::{Generation, SlotNo, SlotSet, Span};
+
+    use super::*;
+
+    fn empty<T>() -> DecodedRecord<T> {
+        DecodedRecord { offset_bytes: 0, record: Err(Flaw::Empty) }
+    }
+
+    fn survey(beats: [(State, u64); 2]) -> Survey {
+        let slot = |(number, (state, sequence))| {
+            let heartbeat = Heartbeat {
+                nonce: Nonce(7),
+                generation: Generation(1),
+                sequence,
+                state,
+                lease: Lease::DEFAULT,
+                hears: SlotSet::default(),
+                epoch: 1,
+                latency: Span(0),
+                person: NodeDescriptor::default(),
+            };
+            let beat = DecodedRecord { offset_bytes: 0, record: Ok(heartbeat) };
+            Slot { number: SlotNo(number), beat, registers: [empty(), empty()] }
+        };
+        let slots = (0..).zip(beats).map(slot).collect();
+        Survey { headers: [empty(), empty()], claims: Vec::new(), slots, entries: Vec::new() }
+    }
+
+    #[test]
+    fn a_node_that_has_left_another_slot_is_live_only_while_its_heartbeat_advances() {
+        let first = survey([(State::Member, 49), (State::Clean, 11)]);
+        let live = |later: &Survey| live_ids(&nodes(later, &positions(&first))).len();
+        assert_eq!([live(&first), live(&survey([(State::Member, 50), (State::Clean, 11)]))], [0, 1]);
+    }
 }
