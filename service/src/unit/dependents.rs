@@ -68,8 +68,9 @@ pub fn restart_harmed_units(points: &[String], outage: Option<Duration>, list: &
                 let has_failed = it.has_failed() && has_stopped(it) && it.get("Result") != "timeout";
                 round <= ROUNDS && (is_harmed || has_failed && unit.is_enabled(it))
             });
+            unit.run_job("restart", &units)?;
             restarted.extend(units.iter().map(|it| it.id().to_owned()));
-            unit.run_job("restart", &units).and(written.map_err(|error| error.to_string()))
+            written.map_err(|error| error.to_string())
         });
         if let Err(error) = result {
             tracing::warn!(error, "cannot restart or list the systemd units that need the volume");
