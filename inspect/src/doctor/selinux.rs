@@ -72,8 +72,9 @@ impl<'a> Denial<'a> {
         access.write_all(format!("{} {} {}", self.source, self.target, number("index")?).as_bytes()).ok()?;
         let mut reply = String::new();
         access.read_to_string(&mut reply).ok()?;
-        let allowed = u32::from_str_radix(reply.split(' ').next()?, 16).ok()?;
-        Some(allowed.checked_shr(bit)? & 1 == 1)
+        let word = |index| u32::from_str_radix(reply.split_whitespace().nth(index)?, 16).ok();
+        // The first word has the allowed permissions, and the sixth the flag of a permissive domain.
+        Some(word(0)?.checked_shr(bit)? & 1 == 1 || word(5)? & 1 == 1)
     }
 }
 
@@ -96,7 +97,8 @@ fn module() -> Finding {
     Finding::problem(
         CHECK,
         "This program lacks the label lunfs_exec_t, so the policy denies a mount from fstab.",
-        "Install the package of lunfs again, which adds its module to the policy and labels its files.",
+        "Install lunfs from a package or the tarball, and run: semodule --install \
+         /usr/share/selinux/packages/lunfs.cil; restorecon /usr/sbin/lunfs /usr/lib/systemd/system-generators/lunfs",
     )
 }
 
@@ -122,8 +124,9 @@ fn describe(denial: &Denial<'_>, label: &str) -> Finding {
         denial.program, denial.permission
     );
     let remount = |label: &str| format!("Unmount the volume, and mount it with context=system_u:object_r:{label}:s0");
+    let is_on = |name: &str| fs::read(format!("{SELINUXFS}/booleans/{name}")).is_ok_and(|it| it.starts_with(b"1"));
     let remedy = match REMEDIES.iter().find(|(known, ..)| *known == domain) {
-        Some((_, Some(boolean), own)) if label == DEFAULT_TYPE => {
+        Some((_, Some(boolean), own)) if label == DEFAULT_TYPE && !is_on(boolean) => {
             format!("{} in fstab. Or open all FUSE mounts to it: setsebool -P {boolean} 1", remount(own))
         }
         Some((.., own)) if *own != label => format!("{} in fstab.", remount(own)),
