@@ -14,6 +14,8 @@ PACKAGES = ("gcc-aarch64-linux-gnu", "libc6-dev-arm64-cross", "qemu-system-arm",
 BUILD = host.REPOSITORY / "target/arm64"
 CROSS = ("env", f"CARGO_TARGET_DIR={BUILD}", "CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU_LINKER=aarch64-linux-gnu-gcc")
 FSX = "fsx@0.3.2"
+# The reasons for which a test may skip itself.
+KERNEL_LIMITS = "needs Linux|the kernel cannot do it"
 # As the profile `guest` of nextest.
 TEST_SECONDS = 600
 
@@ -69,7 +71,8 @@ def run_suite(lab: Lab, kernel_name: str, page_bytes: int) -> None:
                 lab.check(False, str(timeout))
                 continue
             skipped = re.search(r"(?:not run: |ignored, )(.*)", result.stdout)
-            if skipped and result.status == 0:
+            if skipped and result.status == 0 and re.search(KERNEL_LIMITS, skipped[1]):
                 lab.note(f"skipped {name}: {skipped[1]}")
             else:
-                lab.check(result.status == 0, name if result.status == 0 else f"{name}\n{result.stdout[-2000:]}")
+                has_passed = result.status == 0 and not skipped
+                lab.check(has_passed, name if has_passed else f"{name}\n{result.stdout[-2000:]}")

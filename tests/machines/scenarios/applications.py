@@ -1,5 +1,6 @@
 """The manual's advice on containers, NFS, Samba, updatedb, OCFS2 and LUKS works with those programs."""
 
+import json
 import os
 import shlex
 
@@ -19,6 +20,10 @@ PODMAN = "podman run --rm --rootfs -v /usr:/usr:ro -v /usr/lib:/lib:ro -v /usr/l
 OVERLAY = "mount -t overlay -o lowerdir=/srv/lower,upperdir=/mydata/upper,workdir=/mydata/work overlay /mnt"
 # It takes a lock without waiting, and then runs a command.
 LOCK = "python3 -c 'import fcntl, os, sys; f = open(sys.argv[1], \"a\"); fcntl.lockf(f, 6); os.system(sys.argv[2])'"
+NFS_EVENTS = {
+    "a new mount": "systemctl stop nfs-server; umount /mydata; mount /mydata; systemctl start nfs-server",
+    "a new daemon": "lunfs restart /mydata",
+}
 CTDB = """
 printf '10.77.0.1\\n10.77.0.2\\n' > /etc/ctdb/nodes
 printf '[cluster]\\ncluster lock = /mydata/ctdb.lock\\n' > /etc/ctdb/ctdb.conf
@@ -52,7 +57,8 @@ LISTING = ("find . -printf '%p %y %m %U %G %T@ %l\\n' -type f -printf '%p %n %s\
 OPEN_LUKS = """
 echo "secure UUID=$(cryptsetup luksUUID {disk}) /root/secure.key luks,_netdev" >> /etc/crypttab
 echo '/dev/mapper/secure /secure lunfs _netdev 0 2' >> /etc/fstab
-udevadm trigger --settle --subsystem-match=block; systemctl daemon-reload; systemctl start systemd-cryptsetup@secure
+mkdir /secure; udevadm trigger --settle {disk}; systemctl daemon-reload
+systemctl start systemd-cryptsetup@secure
 """
 
 
@@ -85,17 +91,16 @@ def check_nfs(lab: Lab, server: Guest, client: Guest) -> None:
     held = client.run(f"{LOCK} /mnt/file 'cat /proc/locks'")
     refused = client.run(f"{LOCK} /mydata/export/file {shlex.quote(f'{LOCK} /mnt/file true || echo refused')}")
     lab.check(held and refused == "refused\n", "a lock through NFSv4 works, and conflicts with one on another node")
-    reader = client.start("exec 3< /mnt/file; touch /run/opened; until [ -e /run/go ]; do sleep 1; done; cat <&3")
-    client.run("until [ -e /run/opened ]; do sleep 1; done; echo 1 > /proc/sys/vm/drop_caches")
-    server.run("systemctl stop nfs-server; umount /mydata; mount /mydata; systemctl start nfs-server", 300)
-    client.run("touch /run/go")
-    lab.check(reader.succeed(300) == "first\n", "an open file of the client survives a new mount on the server")
-    server.run("lunfs restart /mydata")
-    client.run("echo second >> /mnt/file; umount /mnt", 300)
-    lab.check(server.run("cat /mydata/export/file") == "first\nsecond\n", "the export survives lunfs restart")
+    # A direct read reaches the server with the handle of the open file.
+    client.run("exec 3< /mnt/file; sleep 900 & echo $! > /run/reader")
+    for event, command in NFS_EVENTS.items():
+        server.run(f"{command}; echo '{event}' > /mydata/export/file", 300)
+        seen = client.run("dd if=/proc/$(cat /run/reader)/fd/3 iflag=direct status=none", 300)
+        lab.check(seen == f"{event}\n", f"the file handle of the client survives {event}")
+    client.run("kill $(cat /run/reader); until umount /mnt; do sleep 1; done", 300)
     client.run(f"{mount} vers=3", 300)
     lock = client.attempt(f"{LOCK} /mnt/file true", 300)
-    lab.check(lock.status != 0, f"a lock through NFSv3 is refused: {lock.stderr.strip().splitlines()[-1:]}")
+    lab.check("No locks available" in lock.stderr, "a lock through NFSv3 is refused")
     client.run("umount /mnt")
     server.run("systemctl stop nfs-server")
 
@@ -129,18 +134,19 @@ def check_ocfs2(lab: Lab, one: Guest, two: Guest) -> None:
                   f"lunfs sync /mydata >&2; rmdir /mydata/moved/lost+found; touch -r /mnt /mydata/moved\n"
                   f"(cd /mnt; {LISTING}) | grep -v lost+found; umount /mnt", 300)
     lab.check(two.run(f"cd /mydata/moved; {LISTING}") == old, "a copy from OCFS2 keeps links, ACLs and attributes")
+    lab.check(int(two.run("du -k /mydata/moved/sparse").split()[0]) < 1024, "it keeps holes")
 
 
 def check_luks(lab: Lab, one: Guest, two: Guest) -> None:
     (lab.share / "secure.key").write_bytes(os.urandom(64))
     for node in one, two:
-        node.run("install -m 600 /host/secure.key /root; mkdir /secure")
+        node.run("install -m 600 /host/secure.key /root")
     # The default derivation of the key takes minutes under emulation.
     one.run(f"wipefs -aq {MEDIA}; cryptsetup luksFormat -q --pbkdf pbkdf2 --pbkdf-force-iterations 1000 {MEDIA} "
             f"/root/secure.key\n{OPEN_LUKS.format(disk=MEDIA)}\nmkfs.lunfs -q -j 2 -J 8 /dev/mapper/secure", 300)
     two.run(OPEN_LUKS.format(disk=MEDIA), 300)
     for node in one, two:
-        node.run("udevadm trigger --settle --subsystem-match=block; systemctl start secure.mount", 300)
+        node.run("mount /secure", 300)
     one.run("echo a-plain-secret > /secure/file; sync /secure/file /secure")
     one.power_off()
     for volume in "/secure", "/mydata":
@@ -148,8 +154,9 @@ def check_luks(lab: Lab, one: Guest, two: Guest) -> None:
         wait_until("the eviction succeeds", lambda: two.attempt(evict).status == 0, 120, 5)  # noqa: B023
     lab.check(two.run("cat /secure/file") == "a-plain-secret\n", "above LUKS, node2 recovers what node1 has synced")
     lab.check(b"a-plain-secret" not in (lab.directory / "media.img").read_bytes(), "the disk does not show it")
-    storage = [line for line in two.attempt("lunfs doctor /secure").stdout.splitlines() if "storage" in line]
-    lab.check(storage and "problem" not in " ".join(storage), f"doctor accepts the layer: {storage}")
+    findings = json.loads(two.attempt("lunfs doctor --json /secure").stdout)["findings"]
+    storage = [it["detail"] for it in findings if it["check"] == "storage"]
+    lab.check(storage and all("is a virtual disk" in it for it in storage), f"doctor accepts the layer: {storage}")
 
 
 def run(lab: Lab) -> None:

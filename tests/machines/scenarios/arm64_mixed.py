@@ -88,4 +88,4 @@ def run(lab: Lab) -> None:
         node.run("pkill python3; while pgrep python3; do sleep 1; done; umount /mydata")
     arm.run("fsck.lunfs -n -f /dev/vdb", 300)
     host.run("fsck.gfs2", "-n", disk)
-    lab.check(True, "fsck.lunfs on arm64 and fsck.gfs2 on x86-64 find the volume clean")
+    lab.note("fsck.lunfs on arm64 and fsck.gfs2 on x86-64 find the volume clean")

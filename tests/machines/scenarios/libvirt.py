@@ -83,7 +83,7 @@ def check_running_guest(lab: Lab, one: Guest, two: Guest) -> None:
     check_writes(lab, one, "after its start")
     lab.check(filled >= 32 > 4 > allocated_mib(two), f"its discard frees the {filled} MiB of the image")
     second = two.attempt("virsh create /host/vm.xml", SLOW_SECONDS)
-    lab.check(second.status != 0 and "lock" in second.stderr, "node2 cannot start it a second time")
+    lab.check('Failed to get "write" lock' in second.stderr, f"node2 cannot start it too: {second.stderr[-200:]}")
     check_writes(lab, one, "after that attempt")
     for source, target in (one, two), (two, one):
         migrate(lab, source, target)

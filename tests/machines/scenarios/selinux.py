@@ -3,13 +3,13 @@
 import json
 import shlex
 
-from launcher import Guest, Hardware, Lab, concurrently, wait_until
+from launcher import Guest, Hardware, Lab, concurrently, host, wait_until
 
 from ._systemd import attach_disks, make_guests, remove_disks
 from ._web_server import ADDRESS
 from .fence_agent import Controller, write_configuration
 
-PACKAGES = ("fence-agents-redfish", "policycoreutils", "selinux-policy-default")
+PACKAGES = ("fence-agents-redfish", "policycoreutils", "rpm", "selinux-policy-default")
 ROOT = "/var/www/html"
 LOGIN = "unconfined_u:unconfined_r:unconfined_t:s0-s0:c0.c1023"
 CONTEXT = "context=system_u:object_r:httpd_sys_content_t:s0"
@@ -98,11 +98,31 @@ def check_doctor(lab: Lab, node: Guest) -> None:
     lab.check(not has_page(node, "localhost") and denials(node), "without a context, Apache is denied the volume")
     found = findings(node)
     lab.check(CONTEXT in found and "setsebool -P httpd_use_fusefs 1" in found, f"doctor names the remedies: {found}")
-    as_root(node, "setsebool httpd_use_fusefs 1")
+    # The boolean does not allow mmap(2), after whose denial Apache falls back to read(2).
+    as_root(node, "echo EnableMMAP Off >> /etc/apache2/apache2.conf; setsebool httpd_use_fusefs 1")
+    as_root(node, f"lunfs service restart {ROOT} web")
     lab.check(has_page(node, "localhost") and findings(node) == "[]", "the boolean satisfies Apache and doctor")
 
 
+def check_packages(lab: Lab, node: Guest) -> None:
+    def state() -> list[bool]:
+        text = as_root(node, "semodule --list-modules; ls -Z /usr/sbin/lunfs /usr/lib/systemd/system-generators || :")
+        return ["\nlunfs\n" in text, text.count("lunfs_exec_t") == 2]
+
+    node.run("cp /host/packages/*.deb /host/packages/*.rpm /root")
+    as_root(node, "dpkg --remove lunfs", 600)
+    lab.check(state() == [False, False], "the removal of the .deb removes the module")
+    # rpm's plugin would run the scripts in a domain that Debian's policy lacks.
+    rpm = "rpm --nodeps --noplugins"
+    for install, remove in ("dpkg --install /root/*.deb", "dpkg --purge"), (f"{rpm} -i /root/*.rpm", f"{rpm} -e"):
+        as_root(node, install, 600)
+        lab.check(state() == [True, True], f"'{install}' adds the module and the labels")
+        as_root(node, f"{remove} lunfs", 600)
+        lab.check(state() == [False, False], f"'{remove}' removes them")
+
+
 def run(lab: Lab) -> None:
+    host.install_packages(("rpm",))
     controller = Controller(lab)
     write_configuration(lab, *lab.serve(controller))
     nodes = make_guests(lab, "trixie", 2, SET_UP, PACKAGES, Hardware(selinux=True, memory_mib=1024))
@@ -110,5 +130,4 @@ def run(lab: Lab) -> None:
     concurrently(boot, nodes)
     check_web_server(lab, *nodes)
     check_doctor(lab, nodes[1])
-    as_root(nodes[0], "dpkg --remove lunfs", 600)
-    lab.check("lunfs" not in as_root(nodes[0], "semodule --list-modules"), "the module goes with the package")
+    check_packages(lab, nodes[0])

@@ -4,6 +4,7 @@ import time
 
 from launcher import Cluster, Lab
 
+# Linux 6.12 counts a wait in io_uring as I/O wait.
 CPU_TIMES = "grep '^cpu ' /proc/stat; sleep 5; grep '^cpu ' /proc/stat"
 
 
