@@ -60,9 +60,11 @@ pub(crate) fn describe(symptoms: &Symptoms, place: &str, is_blocked: bool) -> Ve
         add(
             "systemd units have stopped",
             format!(
-                "These units need the volume, have stopped since its daemon failed, and do not run again: {units}."
+                "These units need the volume, have stopped since its daemon failed, and have not started again: {units}."
             ),
-            format!("Start them with systemctl. If they are meant to be stopped, run: lunfs clear {place}"),
+            format!(
+                "If they stay down, start them with systemctl. If they are meant to be stopped, run: lunfs clear {place}"
+            ),
         );
     }
     if symptoms.run_free_bytes.is_some_and(|free| free < RUN_FULL_BYTES) {
