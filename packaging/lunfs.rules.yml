@@ -125,7 +125,7 @@ groups:
           severity: info
         annotations:
           summary: "{{ $labels.instance }} waits for other nodes more than half of the time"
-          description: "lunfs locks {{ $labels.mountpoint }} --top names the contended files."
+          description: "lunfs top {{ $labels.mountpoint }} names the programs and the contended files."
 
       - alert: LunfsLowSpace
         expr: lunfs_free_bytes / lunfs_size_bytes < 0.1

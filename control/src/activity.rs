@@ -27,9 +27,9 @@ pub struct Activity {
     pub disk: BTreeMap<String, DiskIo>,
     /// Blocking glock requests to the lock manager that have ended.
     pub lock_requests: u64,
-    /// Their total duration.
+    /// Their total duration, plus that of the calls that this node has shipped to the holder of a glock.
     pub lock_wait_seconds: f64,
-    /// Glock requests in flight.
+    /// Glock requests and shipped calls in flight.
     pub locks_pending: u64,
     /// The age of the oldest of them.
     pub longest_lock_wait_seconds: f64,
@@ -66,11 +66,12 @@ pub struct Contention {
 /// A glock that nodes contend for.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct ContendedLock {
-    /// For example `inode`, `iopen`, `resource group` or `rename lock`.
+    /// For example `inode`, `resource group` or `rename lock`.
     pub kind: String,
     /// The inode number, or the block or journal.
     pub number: u64,
-    /// The path by which the asked node last reached the inode. Only root gets it. Invalid UTF-8 is replaced.
+    /// The path by which the asked node, or else a peer, last reached the inode. Only root gets it.
+    /// Invalid UTF-8 is replaced.
     pub path: Option<String>,
     /// Recent demote requests to the asked node, per second.
     pub demote_rate: f64,
@@ -111,7 +112,7 @@ pub struct NodeCounters {
     pub file_written_bytes: u64,
     /// Device cache flushes.
     pub flushes: u64,
-    /// The total duration of glock requests.
+    /// The total duration of glock requests and shipped calls.
     pub lock_wait_us: u64,
     /// Demote requests from peers.
     pub demote_requests: u64,

@@ -1,7 +1,7 @@
 //! Conditions that make the programs of one node wait or fail although every node is a healthy member.
 
 use std::path::PathBuf;
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use serde::{Deserialize, Serialize};
 
@@ -26,6 +26,8 @@ pub struct Symptoms {
     pub unstable_peers: Vec<String>,
     /// `None` from an older daemon.
     pub memory: Option<Memory>,
+    /// `None` from an older daemon.
+    pub shipped_calls: Option<ShippedCalls>,
     /// The mount is shared and has no guardian, so it would not outlive its daemon.
     pub lacks_guardian: bool,
     /// `None` from an older daemon, and for a mount that has no events.
@@ -36,6 +38,15 @@ pub struct Symptoms {
     pub keeps_last_scrub: bool,
     /// The systemd services that need the mount, have stopped since its last daemon failed, and do not run again.
     pub stopped_units: Vec<String>,
+}
+
+/// The calls that a node has shipped to the holder of a glock, and that have ended.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct ShippedCalls {
+    pub count: u64,
+    pub duration: Duration,
 }
 
 /// The program that a node runs for each event.

@@ -96,6 +96,10 @@ impl Writer<'_> {
 
     fn symptoms(&mut self, symptoms: &Symptoms) -> fmt::Result {
         symptoms.memory.map_or(Ok(()), |memory| self.memory(memory))?;
+        if let Some(calls) = symptoms.shipped_calls {
+            self.single(Counter, "shipped_calls", "Calls sent to the holder of a glock.", calls.count as f64)?;
+            self.single(Counter, "shipped_wait_seconds", "Their duration.", calls.duration.as_secs_f64())?;
+        }
         let help = "When any node last completed a scrub; 0 if none has.";
         let time_s = symptoms.last_scrub.as_ref().map_or(0, |scrub| scrub.time_s);
         self.single(Gauge, "last_scrub_timestamp_seconds", help, time_s as f64)
@@ -217,9 +221,9 @@ impl Writer<'_> {
             (Counter, "file_read_bytes", "File data read through the daemon.", now.file_read_bytes as f64),
             (Counter, "file_written_bytes", "File data written.", now.file_written_bytes as f64),
             (Counter, "glock_requests", "Blocking glock requests to the lock manager.", now.lock_requests as f64),
-            (Counter, "glock_wait_seconds", "The duration of those that have ended.", now.lock_wait_seconds),
+            (Counter, "glock_wait_seconds", "Their duration, plus that of shipped calls.", now.lock_wait_seconds),
             (Counter, "glock_demote_requests", "Demote requests from peers.", now.demote_requests as f64),
-            (Gauge, "glock_requests_pending", "Glock requests in flight.", now.locks_pending as f64),
+            (Gauge, "glock_requests_pending", "Glock requests and calls in flight.", now.locks_pending as f64),
             (Gauge, "glock_longest_wait_seconds", "The age of the oldest of them.", now.longest_lock_wait_seconds),
             (Gauge, "requests_pending", "FUSE requests in flight, except SETLKW.", now.requests_pending as f64),
             (Gauge, "request_longest_wait_seconds", "The age of the oldest of them.", now.longest_request_seconds),
@@ -276,6 +280,7 @@ mod tests {
         let source = TestSource::default();
         let mut symptoms = Symptoms::default();
         symptoms.memory = Some(Memory::default());
+        symptoms.shipped_calls = Some(control::symptoms::ShippedCalls::default());
         let measurements = Measurements {
             status: source.status(),
             space: source.space(),

@@ -159,7 +159,6 @@ fn show_waits(out: &mut Printer, locks: &Locks, listing: &FileLocks) -> io::Resu
     let rows: Vec<_> = locks.requests.iter().map(request).collect();
     out.fitted_table("requests", &["call", "inode", "process", "waits_ms", "path"], &rows)?;
     let wait = |Wait { kind, number, exclusive, waits_ms, held_by }: &Wait| {
-        let kind = if kind == "use of inode" && !out.is_json() { "iopen" } else { kind };
         let held_by = escape(held_by.join(", ").as_bytes());
         vec![json!(kind), json!(number), json!(mode(*exclusive)), json!(waits_ms), json!(held_by)]
     };

@@ -4,6 +4,7 @@
 //! * The table has at most [`TRACKED_MAX`] entries. When it is full, the less contended half is dropped, so a scan of
 //!   many files does not displace a busy one.
 //! * A glock enters the table with a demote request or a slow grant. An uncontended round trip only adds to the totals.
+//! * An iopen glock has no entry. It only tells that a node has the inode open, and nodes do not take turns with it.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
@@ -32,16 +33,20 @@ const DEMOTE_COST_SECONDS: f64 = 0.001;
 pub struct LockTotals {
     /// Blocking requests to the lock manager that have ended.
     pub requests: u64,
-    /// Their total duration.
+    /// Their total duration, plus `shipped_wait`.
     pub wait: Duration,
     /// Demote requests from peers.
     pub demote_requests: u64,
-    /// Requests in flight.
+    /// Requests and shipped calls in flight.
     pub waiting: u64,
     /// The age of the oldest of them.
     pub longest_wait: Duration,
     /// Changes that the holder of a glock has executed for this node.
     pub shipped_changes: u64,
+    /// Calls to the holder of a glock that have ended: changes, queries and refused ones.
+    pub shipped_calls: u64,
+    /// Their total duration.
+    pub shipped_wait: Duration,
 }
 
 /// One glock, as this node sees it.
@@ -56,7 +61,7 @@ pub struct ContendedLock {
     pub wait_share: f64,
     /// Recent demote requests per second.
     pub demote_rate: f64,
-    /// The age of the request in flight.
+    /// The age of the oldest request or shipped call in flight.
     pub waiting: Option<Duration>,
 }
 
@@ -91,8 +96,15 @@ fn score((wait_share, demote_rate): (f64, f64)) -> f64 {
 struct State {
     totals: LockTotals,
     entries: BTreeMap<Name, ContentionEntry>,
-    /// The start of each request in flight. A node has at most one for each glock.
-    waiting: BTreeMap<Name, Duration>,
+    /// The start of each wait in progress, by its glock and its sequence number.
+    waiting: BTreeMap<(Name, u64), Duration>,
+    last_sequence: u64,
+}
+
+impl State {
+    fn oldest_wait(&self, name: Name) -> Option<Duration> {
+        self.waiting.range((name, 0)..=(name, u64::MAX)).next().map(|(_, start)| *start)
+    }
 }
 
 type InodePathFn = Box<dyn Fn(InodeNo) -> Option<Vec<u8>> + Send + Sync>;
@@ -110,20 +122,29 @@ impl std::fmt::Debug for ContentionTable {
     }
 }
 
-/// A lock request in flight. Dropping it records the wait.
+/// A lock request or a shipped call in flight. Dropping it records the wait.
 pub(crate) struct LockWaitTimer<'a> {
     contention: &'a ContentionTable,
     name: Name,
+    sequence: u64,
+    is_shipped: bool,
 }
 
 impl Drop for LockWaitTimer<'_> {
     fn drop(&mut self) {
         let now = self.contention.clock.now();
         let mut state = self.contention.state.lock();
-        let waited = state.waiting.remove(&self.name).map_or(Duration::ZERO, |start| now.saturating_sub(start));
-        state.totals.requests += 1;
+        let start = state.waiting.remove(&(self.name, self.sequence));
+        let waited = start.map_or(Duration::ZERO, |start| now.saturating_sub(start));
         state.totals.wait += waited;
-        if waited >= SLOW_GRANT || state.entries.contains_key(&self.name) {
+        if self.is_shipped {
+            state.totals.shipped_calls += 1;
+            state.totals.shipped_wait += waited;
+        } else {
+            state.totals.requests += 1;
+        }
+        // A node ships calls only to a contended inode, however fast they are.
+        if self.is_shipped || waited >= SLOW_GRANT || state.entries.contains_key(&self.name) {
             self.contention.record(&mut state, self.name, now, waited, 0.0);
         }
     }
@@ -145,25 +166,37 @@ impl ContentionTable {
         self.path_of.get_or_init(|| Box::new(path_of));
     }
 
-    /// Records a shipped change that began at `began`. Its duration counts as a wait for the glock.
-    pub(crate) fn note_shipped(&self, name: Name, began: Duration) {
-        let now = self.clock.now();
-        let mut state = self.state.lock();
-        state.totals.shipped_changes += 1;
-        self.record(&mut state, name, now, now.saturating_sub(began), 0.0);
+    pub(crate) fn count_shipped_change(&self) {
+        self.state.lock().totals.shipped_changes += 1;
     }
 
+    /// Times a request to the lock manager.
     pub(crate) fn wait(&self, name: Name) -> LockWaitTimer<'_> {
+        self.start_timer(name, false)
+    }
+
+    /// Times a call to the holder of a glock. The program waits for it instead of waiting for the glock.
+    pub(crate) fn shipped_call(&self, name: Name) -> LockWaitTimer<'_> {
+        self.start_timer(name, true)
+    }
+
+    fn start_timer(&self, name: Name, is_shipped: bool) -> LockWaitTimer<'_> {
+        let name = if name.kind == Kind::Iopen { Name { kind: Kind::Inode, ..name } } else { name };
         let now = self.clock.now();
-        self.state.lock().waiting.insert(name, now);
-        LockWaitTimer { contention: self, name }
+        let mut state = self.state.lock();
+        state.last_sequence += 1;
+        let sequence = state.last_sequence;
+        state.waiting.insert((name, sequence), now);
+        LockWaitTimer { contention: self, name, sequence, is_shipped }
     }
 
     pub(crate) fn demote_requested(&self, name: Name) {
         let now = self.clock.now();
         let mut state = self.state.lock();
         state.totals.demote_requests += 1;
-        self.record(&mut state, name, now, Duration::ZERO, 1.0);
+        if name.kind != Kind::Iopen {
+            self.record(&mut state, name, now, Duration::ZERO, 1.0);
+        }
     }
 
     fn record(&self, state: &mut State, name: Name, now: Duration, waited: Duration, demote_requests: f64) {
@@ -205,11 +238,11 @@ impl ContentionTable {
         let untracked = ContentionEntry::default();
         let recent = state.entries.iter().filter(|(_, entry)| now.saturating_sub(entry.updated) < REPORTED_FOR);
         let mut entries: BTreeMap<Name, &ContentionEntry> = recent.map(|(name, entry)| (*name, entry)).collect();
-        for (name, _) in state.waiting.iter().filter(|(_, start)| now.saturating_sub(**start) >= SLOW_GRANT) {
+        for ((name, _), _) in state.waiting.iter().filter(|(_, start)| now.saturating_sub(**start) >= SLOW_GRANT) {
             entries.entry(*name).or_insert_with(|| state.entries.get(name).unwrap_or(&untracked));
         }
         let describe = |(name, entry): (Name, &ContentionEntry)| {
-            let waiting = state.waiting.get(&name).map(|start| now.saturating_sub(*start));
+            let waiting = state.oldest_wait(name).map(|start| now.saturating_sub(start));
             let (wait_share, demote_rate) = entry.at(now, waiting.unwrap_or_default());
             ContendedLock { name, path: None, wait_share, demote_rate, waiting }
         };
@@ -292,5 +325,28 @@ mod tests {
         assert_eq!((contention.totals().waiting, contention.totals().longest_wait), (1, waited));
         drop(wait);
         assert_eq!(contention.totals(), LockTotals { requests: 2, wait: waited, ..LockTotals::default() });
+    }
+
+    #[test]
+    fn concurrent_shipped_calls_count_as_waits_for_their_glock() {
+        let (contention, env) = setup();
+        let second = Duration::from_secs(1);
+        let first = contention.shipped_call(inode(1));
+        *env.now.lock() += second;
+        let calls = [first, contention.shipped_call(inode(1))];
+        *env.now.lock() += second;
+        assert_eq!((contention.totals().waiting, contention.top(9, |_| true)[0].waiting), (2, Some(2 * second)));
+        drop(calls);
+        let wait = 3 * second;
+        assert_eq!(contention.totals(), LockTotals { wait, shipped_calls: 2, shipped_wait: wait, ..Default::default() });
+    }
+
+    #[test]
+    fn an_iopen_glock_has_no_entry_of_its_own() {
+        let (contention, env) = setup();
+        contention.demote_requested(Name { kind: Kind::Iopen, number: 1 });
+        let _wait = contention.wait(Name { kind: Kind::Iopen, number: 2 });
+        *env.now.lock() += SLOW_GRANT;
+        assert_eq!(Vec::from_iter(contention.top(9, |_| true).iter().map(|lock| lock.name)), [inode(2)]);
     }
 }

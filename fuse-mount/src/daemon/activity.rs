@@ -70,7 +70,8 @@ pub(super) async fn contention(
     let peers = nodes.nodes.iter().filter(|node| !node.is_asked && node.is_heard && node.state == NodeState::Member);
     let replies = join_all(peers.map(async |node| Some((node, fs.peer_stats(node.journal?).await?)))).await;
     for (node, peer) in replies.into_iter().flatten() {
-        for wait in peer.waits.iter().filter(|wait| is_selected(wait.name)) {
+        // Releases up to 0.4.0 also rank iopen glocks.
+        for wait in peer.waits.iter().filter(|wait| is_selected(wait.name) && wait.name.kind != Kind::Iopen) {
             if let Some(waiter) = waiter(node, wait.wait_share, wait.waiting) {
                 locks.entry(wait.name).or_insert_with(|| blank_entry(fs, wait.name)).waiters.push(waiter);
             }
@@ -113,8 +114,7 @@ fn is_notable(lock: &ContendedLock) -> bool {
 fn blank_entry(fs: &Fs, name: Name) -> ContendedLock {
     let kind = match name.kind {
         Kind::Inode if name == fs.statfs_lock() => "statfs file",
-        Kind::Inode => "inode",
-        Kind::Iopen => "iopen",
+        Kind::Inode | Kind::Iopen => "inode",
         Kind::Rgrp => "resource group",
         Kind::Journal => "journal",
         Kind::Quota => "quota",

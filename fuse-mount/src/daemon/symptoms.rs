@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use control::symptoms::{Memory, Symptoms};
+use control::symptoms::{Memory, ShippedCalls, Symptoms};
 use fs_core::fs::Fs;
 use node::runtime::ClusterHandle;
 
@@ -30,6 +30,10 @@ pub(super) async fn collect(fs: &Arc<Fs>, requests: &InFlightRequests, cluster: 
     symptoms.request_ms = waiting.find(|(it, _)| !matches!(it.call, "SETLKW" | "IOCTL")).map_or(0, |(_, age)| ms(age));
     symptoms.glock_ms = cluster.map_or(0, |cluster| ms(cluster.longest_lock_wait()));
     symptoms.unstable_peers = cluster.map(ClusterHandle::unstable_peers).unwrap_or_default();
+    let locks = fs.stats().locks;
+    let shipped_calls = symptoms.shipped_calls.insert(ShippedCalls::default());
+    shipped_calls.count = locks.shipped_calls;
+    shipped_calls.duration = locks.shipped_wait;
     let memory = symptoms.memory.insert(Memory::default());
     memory.resident_bytes = super::memory::resident_bytes();
     memory.cache_bytes = fs.cache_bytes();

@@ -88,6 +88,7 @@ impl Fs {
     pub(super) async fn ask(&self, session: Session, name: Name, request: &Request<'_>) -> Result<Reply, FsError> {
         let Some(channel) = self.volume.glocks.calls() else { return Ok(Reply::Refused) };
         trace_call(session, name, request);
+        let _timer = self.volume.glocks.contention().shipped_call(name);
         let reply = match unless_interrupted(channel.call(session, name, &request.encode())).await? {
             Delivery::Reply(bytes) => Reply::decode(&bytes),
             Delivery::Unsent | Delivery::Lost => Reply::Moved,
@@ -182,16 +183,16 @@ impl Fs {
         let earlier = if mutant!(ShippedChangeOvertakes) { 0 } else { journal.last_content_change() };
         let slot_number = slot.slot;
         let send = |server| async move {
+            let _timer = volume.glocks.contention().shipped_call(Name::inode(ino));
             // The server makes this change durable at once, so it would overtake the node's earlier ones.
             journal.flush(earlier).await?;
             self.send_change(server, (ino, change), caller, slot_number).await
         };
-        let began = volume.glocks.contention().now();
         let replied = self.call_server((remote, &change), send).await;
         let created = if let Ok(Some((reply, _))) = &replied { self.adopt_created(reply) } else { None };
         outdate_entries().await;
         let Some((reply, server)) = replied? else { return Ok(None) };
-        volume.glocks.contention().note_shipped(Name::inode(ino), began);
+        volume.glocks.contention().count_shipped_change();
         inodes.iter().for_each(|ino| volume.glocks.routes.set_server(*ino, Some(server)));
         match reply {
             Reply::Done(outcome) | Reply::Created { outcome, .. } => {
