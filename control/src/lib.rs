@@ -62,6 +62,8 @@ pub mod scrub;
 mod services;
 #[doc(hidden)]
 pub mod symptoms;
+#[doc(hidden)]
+pub mod usage;
 
 /// Version of the protocol. It rises when a field changes its meaning or goes away.
 pub const VERSION: u32 = 1;
@@ -289,6 +291,9 @@ pub enum ExtendedCommand {
         /// The command line, without secrets.
         line: String,
     },
+    /// The busiest programs and the disk requests of all nodes: a [`usage::Usage`]. Only root gets names and paths.
+    #[doc(hidden)]
+    Usage,
 }
 
 /// A command about services. Only `List` and `Review` have a result.
@@ -332,7 +337,7 @@ impl ExtendedCommand {
             Self::GrowChecked { .. } | Self::SetFencing { .. } | Self::TestFencing { .. } => true,
             Self::Restart { .. } | Self::Clear | Self::Forget { .. } | Self::CopyTree { .. } => true,
             Self::LockDirectory { .. } | Self::UnlockDirectory { .. } | Self::Affected { .. } => true,
-            Self::Roster | Self::Readiness | Self::Symptoms | Self::FileLocks { .. } => false,
+            Self::Roster | Self::Readiness | Self::Symptoms | Self::FileLocks { .. } | Self::Usage => false,
             Self::Quotas | Self::RecordCommand { .. } => true,
         }
     }

@@ -10,6 +10,7 @@ use control::faults::Faults;
 use control::quotas::QuotaUsage;
 use control::roster::Roster;
 use control::symptoms::Symptoms;
+use control::usage::Usage;
 use parking_lot::Mutex;
 
 use crate::cached_query::CachedQuery;
@@ -40,6 +41,7 @@ pub struct Collector {
     space: CachedQuery<Option<Space>>,
     activity: CachedQuery<Option<(Instant, Activity)>>,
     contention: CachedQuery<Option<(Vec<ContendedLock>, Vec<NodeRates>)>>,
+    usage: CachedQuery<Option<Usage>>,
     events: CachedQuery<Option<Vec<Event>>>,
     faults: CachedQuery<Option<Faults>>,
     roster: CachedQuery<Option<Roster>>,
@@ -57,8 +59,8 @@ impl Collector {
     pub fn start(source: impl Source) -> io::Result<Arc<Self>> {
         let mount_point = source.mount_point();
         let source = Arc::new(source);
-        let [status, space, activity, contention, events, faults, roster, symptoms, quotas, readiness] =
-            [(); 10].map(|()| Arc::clone(&source));
+        let [status, space, activity, contention, usage, events, faults, roster, symptoms, quotas, readiness] =
+            [(); 11].map(|()| Arc::clone(&source));
         let previous = Mutex::new((Instant::now(), Vec::<NodeCounters>::new()));
         let collector = Arc::new(Self {
             mount_point,
@@ -75,6 +77,7 @@ impl Collector {
                 *previous = (Instant::now(), now.nodes);
                 Some((now.locks, rates.unwrap_or_default()))
             }),
+            usage: CachedQuery::new(MAX_AGE, CONTENTION_TIMEOUT, move || usage.usage()),
             events: CachedQuery::new(SLOW_MAX_AGE, SLOW_TIMEOUT, move || events.events()),
             faults: CachedQuery::new(MAX_AGE, DAEMON_TIMEOUT, move || faults.faults()),
             roster: CachedQuery::new(MAX_AGE, DAEMON_TIMEOUT, move || roster.roster()),
@@ -142,7 +145,15 @@ impl Collector {
         }
     }
 
-    /// The data behind the status page and the terminal view.
+    /// The data behind the status page and the terminal view. [`Snapshot`] is released, and so cannot gain the usage.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn snapshot_with_usage(&self) -> (Snapshot, Usage) {
+        self.usage.refresh();
+        (self.snapshot(), self.usage.finish().flatten().unwrap_or_default())
+    }
+
+    /// The data behind the status page and the terminal view, except the programs and the disk requests of each node.
     #[must_use]
     pub fn snapshot(&self) -> Snapshot {
         self.space.refresh();

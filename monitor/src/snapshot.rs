@@ -40,6 +40,11 @@ pub trait Source: Send + Sync + 'static {
         symptoms.memory = Some(self.memory()?);
         Some(symptoms)
     }
+    /// The busiest programs and the disk requests of all nodes.
+    #[doc(hidden)]
+    fn usage(&self) -> Option<control::usage::Usage> {
+        None
+    }
     /// The fullest quotas.
     #[doc(hidden)]
     fn quotas(&self) -> Option<Vec<control::quotas::QuotaUsage>> {

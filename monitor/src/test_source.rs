@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use control::activity::{Activity, ContendedLock, Contention, Holder, Latency, Waiter};
+use control::usage::{Program, Usage};
 
 use crate::snapshot::{Event, Health, Node, Source, Space, Status};
 
@@ -57,6 +58,16 @@ impl Source for TestSource {
             waiters: vec![Waiter { node: "b".to_owned(), share: 0.5, waiting_ms: Some(2500) }],
         };
         Some(Contention { locks: vec![lock], nodes: Vec::new() })
+    }
+
+    fn usage(&self) -> Option<Usage> {
+        let mut program = Program::default();
+        program.name = Some("secret-program".to_owned());
+        program.process = Some(41);
+        program.path = Some("/secret".to_owned());
+        let mut usage = Usage::default();
+        usage.programs.push(program);
+        Some(usage)
     }
 
     fn events(&self) -> Option<Vec<Event>> {

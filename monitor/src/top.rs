@@ -3,31 +3,71 @@
 use std::time::Duration;
 
 use control::activity::ContendedLock;
+use control::usage::{Program, Usage};
 use ratatui::Frame;
+use ratatui::buffer::Buffer;
 use ratatui::layout::Constraint::{Fill, Length};
-use ratatui::layout::{Constraint, Layout};
+use ratatui::layout::{Constraint, Layout, Rect};
 use ratatui::style::{Color, Style, Stylize};
 use ratatui::text::{Line, Span};
-use ratatui::widgets::{Paragraph, Row, Table, Wrap};
+use ratatui::widgets::{Paragraph, Row, Table, Widget, Wrap};
 
 use crate::rates::Sample;
 use crate::snapshot::{Health, Node, Snapshot};
 
+/// The size of a screen that goes to a file or a pipe.
+const TEXT_AREA: Rect = Rect::new(0, 0, 100, 60);
 const PROBLEM_LINES_MAX: usize = 4;
+/// The kernel keeps this much of a name. Only escapes make it longer.
+const PROGRAM_WIDTH_MAX: usize = 15;
 /// An older snapshot is marked.
 const STALE_AFTER: Duration = Duration::from_secs(3);
 
-/// Draws one frame of a snapshot that was taken `age` ago.
+/// Draws one frame of a snapshot that was taken `age` ago, without programs and disk requests.
 pub fn draw(frame: &mut Frame<'_>, snapshot: &Snapshot, age: Duration, has_color: bool) {
+    render(frame.buffer_mut(), snapshot, &Usage::default(), age, has_color);
+}
+
+/// One screen as plain text, without its last line, which explains the keys.
+#[doc(hidden)]
+#[must_use]
+pub fn text(snapshot: &Snapshot, usage: &Usage) -> String {
+    let mut buffer = Buffer::empty(TEXT_AREA);
+    render(&mut buffer, snapshot, usage, Duration::ZERO, false);
+    let mut lines = Vec::new();
+    for y in 0..TEXT_AREA.height - 1 {
+        let mut line = String::new();
+        let mut x = 0;
+        while let Some(cell) = buffer.cell((x, y)) {
+            line.push_str(cell.symbol());
+            // A wide character also occupies the next cell.
+            x += if Span::raw(cell.symbol()).width() > 1 { 2 } else { 1 };
+        }
+        lines.push(line.trim_end().to_owned());
+    }
+    lines.dedup_by(|line, previous| line.is_empty() && previous.is_empty());
+    lines.join("\n").trim_end().to_owned()
+}
+
+/// Fills `buffer` with a snapshot that was taken `age` ago.
+#[doc(hidden)]
+pub fn render(buffer: &mut Buffer, snapshot: &Snapshot, usage: &Usage, age: Duration, has_color: bool) {
     let status = &snapshot.status;
-    let width = usize::from(frame.area().width).max(1);
+    let width = usize::from(buffer.area.width).max(1);
     // Wrapping at words can take one more line.
     let problem_lines: usize = status.problems.iter().map(|problem| problem.len() / width + 2).sum();
-    let height = |lines: usize| Length(u16::try_from(lines).unwrap_or(u16::MAX));
-    let node_lines = (status.nodes.len() + 2).min(usize::from(frame.area().height) / 3);
-    let rows =
-        [Length(1), height(problem_lines.min(PROBLEM_LINES_MAX)), Length(4), height(node_lines), Fill(1), Length(1)];
-    let [title, problems, local, nodes, contended, help] = Layout::vertical(rows).areas(frame.area());
+    // A table has a header, and an empty line follows it. Neither of these may crowd out the contended files.
+    let table_height = |rows: usize| length((rows + 2).min(usize::from(buffer.area.height) / 3));
+    let [title, problems, local, nodes, programs, contended, help] = Layout::vertical([
+        Length(1),
+        length(problem_lines.min(PROBLEM_LINES_MAX)),
+        Length(4),
+        table_height(status.nodes.len()),
+        table_height(usage.programs.len()),
+        Fill(1),
+        Length(1),
+    ])
+    .areas(buffer.area);
 
     let color = match status.health {
         _ if !has_color => Color::Reset,
@@ -40,12 +80,18 @@ pub fn draw(frame: &mut Frame<'_>, snapshot: &Snapshot, age: Duration, has_color
     let rest = format!(", {}{}", status.summary, free.unwrap_or_default());
     let stale = if age < STALE_AFTER { String::new() } else { format!("[no reply for {} s] ", age.as_secs()) };
     let place = format!("{stale}{}: ", snapshot.mount_point);
-    frame.render_widget(Line::from(vec![place.bold(), health, rest.into()]), title);
-    frame.render_widget(Paragraph::new(status.problems.join("\n")).wrap(Wrap { trim: true }), problems);
-    frame.render_widget(Paragraph::new(snapshot.history.last().map(local_activity).unwrap_or_default()), local);
-    frame.render_widget(node_table(snapshot, width), nodes);
-    frame.render_widget(lock_table(snapshot, width), contended);
-    frame.render_widget("q: quit   WAITING: share of time, averaged over 10 s".dim(), help);
+    Line::from(vec![place.bold(), health, rest.into()]).render(title, buffer);
+    Paragraph::new(status.problems.join("\n")).wrap(Wrap { trim: true }).render(problems, buffer);
+    Paragraph::new(snapshot.history.last().map(local_activity).unwrap_or_default()).render(local, buffer);
+    node_table(snapshot, usage, width).render(nodes, buffer);
+    let programs = Rect { height: programs.height.saturating_sub(1), ..programs };
+    program_table(snapshot, usage, width).render(programs, buffer);
+    lock_table(snapshot, width).render(contended, buffer);
+    "q: quit   WAIT: share of the last second   WAITING: averaged over 10 s".dim().render(help, buffer);
+}
+
+fn length(cells: usize) -> Constraint {
+    Length(u16::try_from(cells).unwrap_or(u16::MAX))
 }
 
 fn local_activity(now: &Sample) -> String {
@@ -79,32 +125,75 @@ fn short_name(name: &str, nodes: &[Node], width: usize) -> String {
     tail(host.map_or(name, |(host, _)| host), width)
 }
 
-fn node_table(snapshot: &Snapshot, width: usize) -> Table<'_> {
+fn node_table<'a>(snapshot: &Snapshot, usage: &Usage, width: usize) -> Table<'a> {
     // The other columns with their gaps, and the mark of this node.
-    let name_width = width.saturating_sub(64);
+    let name_width = width.saturating_sub(67);
     let rows = snapshot.status.nodes.iter().map(|node| {
         let rates = snapshot.node_rates.iter().find(|rates| rates.id == node.id);
-        let [read, written, flushes, wait, demotes] = rates.map_or_else(
-            || ["-"; 5].map(String::from),
-            |rates| {
-                let [flushes, demotes] = [rates.flushes, rates.demote_requests].map(|rate| format!("{rate:.0}"));
-                [bytes(rates.read_bytes), bytes(rates.written_bytes), flushes, percent(rates.lock_wait), demotes]
-            },
-        );
+        let disk = usage.disks.iter().find(|disk| disk.id == node.id);
         let mark = if node.local { " *" } else { "" };
-        let name = short_name(&node.name, &snapshot.status.nodes, name_width) + mark;
-        [name, node.state.to_owned(), read, written, flushes, wait, demotes]
+        [
+            Some(short_name(&node.name, &snapshot.status.nodes, name_width) + mark),
+            Some(node.state.to_owned()),
+            rates.map(|rates| bytes(rates.read_bytes)),
+            rates.map(|rates| bytes(rates.written_bytes)),
+            disk.map(|disk| format!("{:.0}", disk.requests)),
+            disk.and_then(|disk| disk.seconds).map(duration),
+            rates.map(|rates| percent(rates.lock_wait)),
+            rates.map(|rates| format!("{:.0}", rates.demote_requests)),
+        ]
+        .map(or_dash)
     });
     let columns = [
         ("NODE", Fill(1)),
         ("STATE", Length(10)),
-        ("READ/s", Length(10)),
-        ("WRITE/s", Length(10)),
-        ("FLUSH/s", Length(8)),
-        ("LOCK WAIT", Length(10)),
-        ("ASKED/s", Length(8)),
+        ("READ/s", Length(9)),
+        ("WRITE/s", Length(9)),
+        ("DISK/s", Length(6)),
+        ("LATENCY", Length(8)),
+        ("LOCK WAIT", Length(9)),
+        ("ASKED/s", Length(7)),
     ];
     table(columns, rows)
+}
+
+fn program_table<'a>(snapshot: &Snapshot, usage: &Usage, width: usize) -> Table<'a> {
+    let node = |program: &Program| short_name(&program.node, &snapshot.status.nodes, width / 8);
+    let name = |program: &Program| tail(program.name.as_deref().unwrap_or("-"), PROGRAM_WIDTH_MAX);
+    // The path gets the width that these two columns do not need.
+    let widest = |title: &str, cell: &dyn Fn(&Program) -> String| {
+        usage.programs.iter().map(|program| Span::raw(cell(program)).width()).fold(title.len(), usize::max)
+    };
+    let node_width = widest("NODE", &node);
+    let name_width = widest("PROGRAM", &name);
+    // The four columns of figures, and the gaps.
+    let subject_width = width.saturating_sub(node_width + name_width + 33);
+    let rows = usage.programs.iter().map(|program| {
+        let file = program.path.clone().unwrap_or_else(|| format!("inode {}", program.inode));
+        [
+            node(program),
+            name(program),
+            or_dash(program.process.map(|pid| pid.to_string())),
+            format!("{:.0}", program.requests),
+            bytes(program.bytes),
+            percent(program.wait),
+            format!("{} {}", program.call, tail(&file, subject_width.saturating_sub(program.call.len() + 1))),
+        ]
+    });
+    let columns = [
+        ("NODE", length(node_width)),
+        ("PROGRAM", length(name_width)),
+        ("PID", Length(7)),
+        ("REQ/s", Length(6)),
+        ("DATA/s", Length(9)),
+        ("WAIT", Length(5)),
+        ("MOSTLY FOR", Fill(1)),
+    ];
+    table(columns, rows)
+}
+
+fn or_dash(text: Option<String>) -> String {
+    text.unwrap_or_else(|| "-".to_owned())
 }
 
 fn lock_table(snapshot: &Snapshot, width: usize) -> Table<'_> {
@@ -120,7 +209,6 @@ fn lock_table(snapshot: &Snapshot, width: usize) -> Table<'_> {
         }
         [tail(&subject(&lock), path_width), holders(&lock), waiters(&lock), format!("{:.1}", lock.demote_rate)]
     });
-    let length = |width: usize| Length(u16::try_from(width).unwrap_or(u16::MAX));
     let columns = [
         ("CONTENDED", Fill(1)),
         ("HELD BY", length(holder_width)),
@@ -206,17 +294,22 @@ mod tests {
 
     #[test]
     fn any_terminal_size_works_and_a_long_path_keeps_its_end() {
-        let mut snapshot = Collector::start(TestSource::default()).unwrap().snapshot();
+        let (mut snapshot, mut usage) = Collector::start(TestSource::default()).unwrap().snapshot_with_usage();
+        usage.programs[0].path = Some(format!("{}/日本語", "/directory".repeat(20)));
+        assert!(super::text(&snapshot, &usage).contains("directory/日本語\n"));
+        usage.programs[0].path = Some(format!("{}/busy", "/directory".repeat(20)));
         snapshot.locks[0].path = Some(format!("{}/hot", "/directory".repeat(20)));
         let screen = |width, height| {
             let mut terminal = Terminal::new(TestBackend::new(width, height)).unwrap();
-            terminal.draw(|frame| draw(frame, &snapshot, STALE_AFTER, false)).unwrap();
+            terminal.draw(|frame| render(frame.buffer_mut(), &snapshot, &usage, STALE_AFTER, false)).unwrap();
             terminal.backend().to_string()
         };
         let text = screen(80, 24);
         for part in [
             "[no reply for 3 s] /m: UNKNOWN, 1 node; 50 B free",
             "directory/hot",
+            "secret-program 41",
+            "directory/busy",
             "a (write)",
             "b 50% (for 2.5 s)",
             "12.0",

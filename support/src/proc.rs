@@ -53,6 +53,20 @@ pub fn pids() -> io::Result<Vec<u32>> {
     numbers(".", "")
 }
 
+/// The ID of the process to which a thread belongs. Unlike a read of `status`, this takes no reference to the address
+/// space, so the caller never has to unmap the files of a process that exits meanwhile.
+pub fn main_thread(thread: u32) -> Option<u32> {
+    let threads = fs::File::open(path(thread, "task")).ok()?;
+    // The kernel lists the main thread first, after `.` and `..`. A small buffer saves listing all the others.
+    let mut buffer = [std::mem::MaybeUninit::uninit(); 96];
+    let mut entries = rustix::fs::RawDir::new(threads, &mut buffer);
+    loop {
+        if let Ok(id) = entries.next()?.ok()?.file_name().to_str().ok()?.parse() {
+            return Some(id);
+        }
+    }
+}
+
 /// The links to the open files of a process.
 pub fn open_files(process: impl Display) -> io::Result<Vec<PathBuf>> {
     Ok(path(process, "fd").read_dir()?.flatten().map(|entry| entry.path()).collect())

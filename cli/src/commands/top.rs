@@ -1,6 +1,6 @@
 //! `lunfs top`: sets up the terminal, reads keys and refreshes the live view.
 
-use std::io::{self, IsTerminal};
+use std::io::{self, IsTerminal, Write};
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::sync::Arc;
@@ -8,9 +8,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
-use anyhow::ensure;
 use clap::Args;
-use monitor::{Collector, Snapshot};
+use monitor::Collector;
 use ratatui::Terminal;
 use ratatui::backend::TermionBackend;
 use ratatui::termion::event::Key;
@@ -30,13 +29,16 @@ const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 /// How soon a key, a signal or a new window size takes effect.
 const REDRAW_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Show the activity of all nodes and the most contended files, live
+/// Show the busiest nodes, programs and files, live
 ///
-/// The first lines give the health and the requests of this node. The node table gives the file I/O, device cache
-/// flushes, glock waits and demote requests of each node; * marks this one. The last table ranks glocks (cluster locks)
-/// by the share of time that nodes have waited for them. Only root sees paths. Press q to quit.
+/// The first lines give the health and the requests of this node. The node table gives the file data, the disk requests
+/// and their latency, the time spent waiting for other nodes, and the demote requests of each node; * marks this one.
 ///
-/// With --json, it measures for a second and prints one sample.
+/// The program table lists the programs of all nodes with the most requests, data or time waited, and the call and file
+/// on which each has spent most of that time. The last table ranks glocks (cluster locks) by the share of time that
+/// nodes have waited for them. Only root sees programs and paths. Press q to quit.
+///
+/// Without a terminal, or with --json, it measures for a second and prints one sample.
 #[derive(Debug, Args)]
 pub(crate) struct Top {
     /// Mount point or device [default: the only mounted volume]
@@ -48,19 +50,22 @@ pub(crate) struct Top {
 impl Run for Top {
     fn run(self) -> anyhow::Result<ExitCode> {
         let collector = Collector::start(MountSource::find(self.spec.as_deref())?)?;
-        if self.format.json {
-            drop(collector.snapshot());
-            std::thread::sleep(REFRESH_INTERVAL + REDRAW_INTERVAL);
-            let mut out = Printer::new(self.format);
-            out.field("top", serde_json::to_value(collector.snapshot())?)?;
-            return out.finish();
+        if !self.format.json && io::stdout().is_terminal() && io::stdin().is_terminal() {
+            show(collector)?;
+            return Ok(ExitCode::SUCCESS);
         }
-        ensure!(
-            io::stdout().is_terminal() && io::stdin().is_terminal(),
-            "this command needs a terminal; use --json or 'lunfs locks --top' in scripts"
-        );
-        show(collector)?;
-        Ok(ExitCode::SUCCESS)
+        // Rates need two readings.
+        drop(collector.snapshot_with_usage());
+        std::thread::sleep(REFRESH_INTERVAL + REDRAW_INTERVAL);
+        let (snapshot, usage) = collector.snapshot_with_usage();
+        if !self.format.json {
+            writeln!(io::stdout(), "{}", monitor::top::text(&snapshot, &usage))?;
+            return Ok(ExitCode::SUCCESS);
+        }
+        let mut out = Printer::new(self.format);
+        out.field("top", serde_json::to_value(snapshot)?)?;
+        out.field("usage", serde_json::to_value(usage)?)?;
+        out.finish()
     }
 }
 
@@ -78,9 +83,9 @@ fn show(collector: Arc<Collector>) -> io::Result<()> {
         pressed.store(true, Ordering::Relaxed);
     })?;
     // A snapshot takes seconds if the daemon hangs.
-    let (sender, snapshots) = mpsc::sync_channel::<Snapshot>(1);
+    let (sender, snapshots) = mpsc::sync_channel(1);
     std::thread::Builder::new().spawn(move || {
-        while sender.send(collector.snapshot()).is_ok() {
+        while sender.send(collector.snapshot_with_usage()).is_ok() {
             std::thread::sleep(REFRESH_INTERVAL);
         }
     })?;
@@ -90,7 +95,9 @@ fn show(collector: Arc<Collector>) -> io::Result<()> {
     let mut received = Instant::now();
     while !quit.load(Ordering::Relaxed) {
         terminal.draw(|frame| match &latest {
-            Some(snapshot) => monitor::top::draw(frame, snapshot, received.elapsed(), has_color),
+            Some((snapshot, usage)) => {
+                monitor::top::render(frame.buffer_mut(), snapshot, usage, received.elapsed(), has_color)
+            }
             None => frame.render_widget("Waiting for the daemon", frame.area()),
         })?;
         match snapshots.recv_timeout(REDRAW_INTERVAL) {

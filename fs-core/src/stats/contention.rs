@@ -338,7 +338,10 @@ mod tests {
         assert_eq!((contention.totals().waiting, contention.top(9, |_| true)[0].waiting), (2, Some(2 * second)));
         drop(calls);
         let wait = 3 * second;
-        assert_eq!(contention.totals(), LockTotals { wait, shipped_calls: 2, shipped_wait: wait, ..Default::default() });
+        assert_eq!(
+            contention.totals(),
+            LockTotals { wait, shipped_calls: 2, shipped_wait: wait, ..Default::default() }
+        );
     }
 
     #[test]

@@ -1,6 +1,6 @@
 //! Serves the monitoring commands of the control socket. No reply waits for a glock or the disk.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,11 +9,14 @@ use fs_core::fs::Fs;
 use fs_core::glock::service::{Kind, Mode, Name};
 use fs_core::stats::Io;
 use futures_util::future::join_all;
+use node::runtime::ClusterHandle;
+use serde::Serialize;
 
+use super::inquiries::{self, Inquiry};
 use crate::control::activity::{
     Activity, BLOCKING_LOCK_REQUEST, ContendedLock, Contention, DiskIo, Holder, NodeCounters, Waiter,
 };
-use crate::control::{LINE_MAX_BYTES, NodeState, NodeStatus, Nodes};
+use crate::control::{LINE_MAX_BYTES, NodeState, NodeStatus};
 use crate::kernel::InFlightRequests;
 
 const LOCKS_MAX: usize = 20;
@@ -51,10 +54,11 @@ pub(super) fn activity(fs: &Fs, requests: &InFlightRequests) -> Activity {
 /// `mount_point`, and omitted if that is `None`.
 pub(super) async fn contention(
     fs: &Arc<Fs>,
-    nodes: &Nodes,
+    cluster: &ClusterHandle,
     inode: Option<u64>,
     mount_point: Option<&Path>,
 ) -> Contention {
+    let nodes = cluster.report(fs).await;
     let Some(local) = nodes.nodes.iter().find(|node| node.is_asked) else { return Contention::default() };
     let only = inode.map(|number| Name { kind: Kind::Inode, number });
     let is_selected = |name: Name| only.is_none_or(|only| only == name);
@@ -97,13 +101,34 @@ pub(super) async fn contention(
         lock.waiters.sort_by(|a, b| b.share.total_cmp(&a.share));
         lock
     };
-    let mut reply =
-        Contention { locks: join_all(ranked.into_iter().take(LOCKS_MAX).map(describe)).await, nodes: counters };
-    let is_too_long = |reply: &Contention| {
-        serde_json::to_vec(reply).is_ok_and(|line| line.len() as u64 + ENVELOPE_BYTES > LINE_MAX_BYTES)
-    };
-    while is_too_long(&reply) && reply.locks.pop().is_some() {}
+    let mut locks = join_all(ranked.into_iter().take(LOCKS_MAX).map(describe)).await;
+    if let Some(mount_point) = mount_point {
+        add_paths_of_peers(cluster, &mut locks, mount_point).await;
+    }
+    let mut reply = Contention { locks, nodes: counters };
+    while exceeds_line(&reply) && !reply.locks.is_empty() {
+        reply.locks.pop();
+    }
     reply
+}
+
+/// Whether a result is too long for the line of a reply.
+pub(super) fn exceeds_line(result: &impl Serialize) -> bool {
+    serde_json::to_vec(result).is_ok_and(|line| line.len() as u64 + ENVELOPE_BYTES > LINE_MAX_BYTES)
+}
+
+/// Names the files that only peers have looked up.
+async fn add_paths_of_peers(cluster: &ClusterHandle, locks: &mut [ContendedLock], mount_point: &Path) {
+    let lacks_path = |lock: &ContendedLock| lock.kind == "inode" && lock.path.is_none();
+    let inodes: BTreeSet<u64> = locks.iter().filter(|lock| lacks_path(lock)).map(|lock| lock.number).collect();
+    if inodes.is_empty() {
+        return;
+    }
+    let replies = inquiries::ask::<BTreeMap<u64, String>>(cluster, &Inquiry::Paths { inodes }).await;
+    let paths: BTreeMap<u64, String> = replies.into_iter().filter_map(|(_, paths)| paths).flatten().collect();
+    for lock in locks.iter_mut().filter(|lock| lacks_path(lock)) {
+        lock.path = paths.get(&lock.number).map(|path| full_path(mount_point, path.as_bytes()));
+    }
 }
 
 /// A glock that has moved only a few times, and without delay, is not contended.

@@ -41,6 +41,7 @@ use crate::daemon::mount_watch::MountWatch;
 use crate::daemon::restart::DaemonRestart;
 use crate::daemon::scrub::ScrubRunner;
 use crate::daemon::services::MountServices;
+use crate::daemon::usage::UsageMeter;
 use crate::daemon::{activity, quota_usage, roster, symptoms, trees};
 use crate::error::NOT_UNDERSTOOD;
 use crate::kernel::{FuseNodeId, InFlightRequests, RequestSummary};
@@ -90,6 +91,7 @@ pub(crate) struct ControlServer {
     /// The file of the event program's runner. Present if `cluster` is.
     pub(crate) runner_file: Option<PathBuf>,
     pub(crate) lock_lister: LockLister,
+    pub(crate) usage: UsageMeter,
     pub(super) guardian: Weak<GuardianHandle>,
     /// See [`super::dependents::list_of`].
     pub(super) stopped_units: PathBuf,
@@ -208,8 +210,10 @@ impl ControlServer {
             ExtendedCommand::RequestCounts => reply(self.requests.counts()),
             ExtendedCommand::Activity => reply(activity::activity(&self.fs, &self.requests)),
             ExtendedCommand::Contention { inode } => {
-                let report = self.cluster()?.report(&self.fs).await;
-                reply(activity::contention(&self.fs, &report, inode, is_root.then_some(&self.mounted_on)).await)
+                reply(activity::contention(&self.fs, self.cluster()?, inode, is_root.then_some(&self.mounted_on)).await)
+            }
+            ExtendedCommand::Usage => {
+                reply(self.usage.all(self.cluster.as_ref(), is_root.then_some(&self.mounted_on)).await)
             }
             ExtendedCommand::Roster => reply(self.roster()?.report().await),
             ExtendedCommand::Forget { node } => reply(self.roster()?.forget(&node).await?),

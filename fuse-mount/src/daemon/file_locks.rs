@@ -42,17 +42,15 @@ pub(crate) struct LockLister {
 }
 
 impl LockLister {
-    pub(super) fn start(volume: &MountedVolume) -> Self {
+    pub(super) fn new(volume: &MountedVolume) -> Self {
         let locks = volume.frontend.locks().as_ref().map(Arc::downgrade).unwrap_or_default();
-        let lister = Self { fs: Arc::downgrade(&volume.fs), locks };
-        if let Some(cluster) = volume.cluster() {
-            let lister = lister.clone();
-            cluster.answer_inquiries(move |request| {
-                let listing = serde_json::from_slice(request).map(|inquiry| lister.own(lister.own_locks(), &inquiry));
-                listing.and_then(|listing| serde_json::to_vec(&listing)).unwrap_or_default()
-            });
-        }
-        lister
+        Self { fs: Arc::downgrade(&volume.fs), locks }
+    }
+
+    /// The reply to the inquiry of a peer.
+    pub(super) fn answer(&self, request: &[u8]) -> serde_json::Result<Vec<u8>> {
+        let inquiry = serde_json::from_slice(request)?;
+        serde_json::to_vec(&self.own(self.own_locks(), &inquiry))
     }
 
     /// The locks of all nodes, or only those of `inode`. The result also has the paths of the `blocked` inodes. Paths

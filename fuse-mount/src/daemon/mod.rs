@@ -47,6 +47,7 @@ mod faults;
 mod file_locks;
 pub mod guardian;
 mod guardian_handle;
+mod inquiries;
 #[doc(hidden)]
 pub(crate) mod lifecycle;
 mod login_session;
@@ -67,6 +68,7 @@ mod superblock;
 mod symptoms;
 pub(crate) mod takeover;
 mod trees;
+mod usage;
 mod vhdx;
 pub(crate) mod volume;
 

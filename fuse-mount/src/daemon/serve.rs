@@ -23,6 +23,7 @@ use super::registry::{Record, Registration, StandbyMarker, State};
 use super::restart::DaemonRestart;
 use super::scrub::ScrubRunner;
 use super::services::MountServices;
+use super::usage::UsageMeter;
 use super::volume::MountedVolume;
 use crate::coherence::CacheMode;
 use crate::guardian::link::Message;
@@ -117,6 +118,11 @@ impl ActiveMount {
         let faults = FaultPublisher::start(runtime, sources, &plan.paths.target);
         let roster = events.map(|events| Arc::clone(&events.roster));
         let scrubber = Arc::new(ScrubRunner::new(volume, faults.clone(), roster.clone()));
+        let lock_lister = LockLister::new(volume);
+        let usage = UsageMeter::new(&volume.fs, &attached.session.in_flight());
+        if let Some(cluster) = volume.cluster() {
+            super::inquiries::answer(&cluster, &volume.fs, lock_lister.clone(), usage.clone());
+        }
         let registration = register(fs, &plan.paths, volume.fs.uuid());
         let socket = registration.as_ref().and_then(|registration| {
             let server = ControlServer {
@@ -138,7 +144,8 @@ impl ActiveMount {
                 copies: TreeCopies::new(Arc::clone(&volume.fs)),
                 roster,
                 stopped_units,
-                lock_lister: LockLister::start(volume),
+                lock_lister,
+                usage,
                 runner_file: events.map(|events| events.runner_file.clone()),
                 guardian: guardian.as_ref().map(Arc::downgrade).unwrap_or_default(),
             };

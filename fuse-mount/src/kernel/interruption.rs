@@ -10,6 +10,7 @@ use fs_core::types::fast::HashMap;
 use parking_lot::Mutex;
 
 use super::FuseNodeId;
+use super::accounting::{Accounting, Interval};
 use super::latency::Latency;
 use super::signals::is_dying;
 
@@ -19,6 +20,7 @@ pub struct InFlightRequests {
     requests: Mutex<HashMap<u64, State>>,
     counts: Mutex<HashMap<&'static str, u64>>,
     latencies: Mutex<HashMap<&'static str, Latency>>,
+    accounting: Accounting,
 }
 
 /// A summary of a request, for status reports.
@@ -68,12 +70,24 @@ impl InFlightRequests {
         waiting
     }
 
-    /// Removes a request just before its reply, and records its latency. Returns whether it has timed out.
-    pub(super) fn end(&self, unique: u64) -> bool {
+    /// Removes a request just before its reply, and records its latency and the file data that it has moved. Returns
+    /// whether it has timed out.
+    pub(super) fn end(&self, unique: u64, data_bytes: u64) -> bool {
         let Some(state) = self.requests.lock().remove(&unique) else { return false };
-        let latency = state.since.elapsed();
-        self.latencies.lock().entry(state.summary.call).or_default().record(latency);
+        let now = Instant::now();
+        self.latencies.lock().entry(state.summary.call).or_default().record(now - state.since);
+        self.accounting.record(state.summary, state.since, now, data_bytes);
         state.is_timed_out
+    }
+
+    /// Begins to count the requests of each program afresh. Returns the previous interval, unless that has expired.
+    pub(crate) fn begin_interval(&self, now: Instant) -> Option<Interval> {
+        let mut previous = self.accounting.begin_interval(now)?;
+        let in_flight = Vec::from_iter(self.requests.lock().values().map(|state| (state.summary, state.since)));
+        for (request, since) in in_flight {
+            previous.add_in_flight(request, since, now);
+        }
+        Some(previous)
     }
 
     /// As [`Self::waiting`], with the ID of each request and in no order.
@@ -207,7 +221,7 @@ mod tests {
         assert!(interruption.is_interrupted() && !interruption.is_final());
         let unseen = Interruption { pid: 0, ..interruption };
         assert!(unseen.is_final());
-        requests.end(4);
+        requests.end(4, 0);
         assert!(!requests.interrupt(4), "it has been answered");
     }
     #[test]

@@ -11,6 +11,7 @@ use fs_core::addr::InodeNo;
 use fs_core::attr::{Attr, Caller, FileKind, Ownership, Timestamp};
 use fs_core::error::FsError;
 
+pub(crate) mod accounting;
 mod capabilities;
 mod drive;
 mod fuser;

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use control::roster::Roster;
+use control::usage::Usage;
 use hyper::header::{self, HeaderValue};
 use hyper::http::request::Parts;
 use hyper::{Method, Response, StatusCode};
@@ -31,6 +32,7 @@ struct Page {
     remedies: Vec<Vec<Part>>,
     faults: Vec<FaultRow>,
     roster: Roster,
+    usage: Usage,
 }
 
 pub(super) struct Routes {
@@ -77,15 +79,18 @@ impl Routes {
                 response(code, TEXT, format!("{}: {}\n", status.health.word(), status.summary))
             }
             "/status.json" => {
-                let (mut snapshot, faults, roster) = collector.with_records(Collector::snapshot);
+                let ((mut snapshot, mut usage), faults, roster) =
+                    collector.with_records(Collector::snapshot_with_usage);
                 let roster = snapshot.status.reconcile(roster.unwrap_or_default());
                 let mut faults = faults.unwrap_or_default();
                 if !may_see_paths(&request.headers, peer, self.token.as_ref()) {
                     snapshot.hide_paths();
                     faults.hide_names();
+                    usage.hide_names();
                 }
                 let remedies = snapshot.status.problems.iter().map(|problem| Part::all(problem)).collect();
-                match serde_json::to_string(&Page { snapshot, remedies, faults: FaultRow::all(&faults), roster }) {
+                match serde_json::to_string(&Page { snapshot, remedies, faults: FaultRow::all(&faults), roster, usage })
+                {
                     Ok(json) => response(ok, "application/json", json),
                     Err(error) => response(StatusCode::INTERNAL_SERVER_ERROR, TEXT, format!("{error}\n")),
                 }

@@ -90,7 +90,7 @@ function showHealth(state, summary, problems) {
   document.title = `${state.toUpperCase()} · lunfs ${byId("mount").textContent}`;
 }
 
-function showNodes(nodes, nodeRates, roster, faults) {
+function showNodes(nodes, nodeRates, disks, roster, faults) {
   const isRefusing = (name) => faults.some(({ node, fault }) => node === name && fault.endsWith("to restart"));
   const memberState = (node) =>
     !node.reachable ? "unreachable" : isRefusing(node.name) ? "refuses changes" : "member";
@@ -100,6 +100,8 @@ function showNodes(nodes, nodeRates, roster, faults) {
     const figures = rates
       ? [byteRate(rates.read_bytes), byteRate(rates.written_bytes), percent(rates.lock_wait)]
       : ["–", "–", "–"];
+    const disk = disks.find(({ id }) => id === node.id);
+    figures.push(disk ? rate(disk.requests) + (disk.seconds === null ? "" : `, ${duration(disk.seconds)}`) : "–");
     return [node.name, [
       keep(node.name + (node.local ? " (this node)" : "")),
       states(node.name, badge(node.state === "member" ? memberState(node) : node.state)),
@@ -114,10 +116,10 @@ function showNodes(nodes, nodeRates, roster, faults) {
     states(name, element("span", hasFailed ? "state bad" : "state", "offline")),
     keep(version),
     keep(`${clock(since * 1000)} (${hasFailed ? "failed" : "unmounted"})`),
-    "", "", "", "",
+    "", "", "", "", "",
   ]]);
   const rows = [...present, ...offline].sort(([a], [b]) => a.localeCompare(b, "en", { numeric: true })).map(([, row]) => row);
-  const titles = ["Node", "State", "Version", "Last seen", "Read", "Write", "Lock wait", "Addresses"];
+  const titles = ["Node", "State", "Version", "Last seen", "Read", "Write", "Lock wait", "Disk requests", "Addresses"];
   fill("nodes", table(titles, rows, "No membership information."));
 }
 
@@ -154,6 +156,21 @@ function showGraphs(history) {
     graph("Operations", history, rate, [["requests", "requests"], ["flushes", "flushes"]]),
     graph("Lock requests", history, rate, [["own", "lock_requests"], ["of peers", "demote_requests"]]),
   );
+}
+
+function showPrograms({ programs, unanswered }) {
+  const rows = programs.slice(0, 8).map((it) => [
+    keep(it.node),
+    keep(it.name ?? "–"),
+    keep(it.process ?? "–"),
+    keep(rate(it.requests)),
+    keep(byteRate(it.bytes)),
+    keep(percent(it.wait)),
+    element("span", "path", `${it.call} ${it.path ?? `inode ${it.inode}`}`),
+  ]);
+  const titles = ["Node", "Program", "PID", "Requests", "Data", "Time waiting", "Mostly for"];
+  const missing = unanswered.length ? [note(`No figures from ${unanswered.join(", ")}: unreachable, or older than 0.5.0.`)] : [];
+  fill("programs", table(titles, rows, "No requests."), ...missing);
 }
 
 function showLocks(locks, pathsHidden) {
@@ -200,8 +217,9 @@ function show(snapshot) {
   fill("origin", origin.filter(Boolean).join(" · "));
   showHealth(status.health, status.summary, snapshot.remedies);
   showFaults(snapshot.faults, snapshot.paths_hidden);
-  showNodes(status.nodes, snapshot.node_rates, snapshot.roster, snapshot.faults);
+  showNodes(status.nodes, snapshot.node_rates, snapshot.usage.disks, snapshot.roster, snapshot.faults);
   showGraphs(snapshot.history);
+  showPrograms(snapshot.usage);
   showLocks(snapshot.locks, snapshot.paths_hidden);
   showSpace(space);
   const services = status.services.map((it) => [it.name, badge(it.state), it.node ?? "–", it.addresses.join(", ")]);

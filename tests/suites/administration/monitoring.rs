@@ -4,6 +4,7 @@
 mod browser;
 mod faults;
 mod nodes;
+mod programs;
 
 use std::ffi::OsStr;
 use std::fs::{self, File};
@@ -283,8 +284,10 @@ fn top_and_locks_name_the_one_contended_file_among_ten_thousand() {
             let lock = first_lock(&[&b.dir(), &"--top"]);
             lock["path"] == b.path(shown).to_str().unwrap() && lock["waiters"].as_array().unwrap().len() == 2
         });
-        // A third node learns of the glock from its peers.
-        eventually("a bystander sees the contention", || first_lock(&[&c.dir(), &"--top"])["number"] == inode);
+        // A third node learns of the glock and its path from its peers.
+        eventually("a bystander names the file", || {
+            first_lock(&[&c.dir(), &"--top"])["path"] == c.path(shown).to_str().unwrap()
+        });
         let text = lunfs(&[&"locks", &a.dir(), &"--top"]).ok().stdout;
         assert!(text.contains(shown) && !text.contains('\x1b'), "{text}");
         let script = r#"cp "$1" "$2/lunfs"; chmod a+rx "$2"; setpriv --reuid 65534 "$2/lunfs" locks "$3" --top"#;
@@ -299,7 +302,6 @@ fn top_and_locks_name_the_one_contended_file_among_ten_thousand() {
     assert_eq!(holders, r#"[{"mode":"EX","node":"b"}]"#);
     assert_eq!(first_lock(&[&"--path", &a.path(&name(1))])["holders"].as_array().unwrap().last().unwrap()["node"], "b");
     assert!(lunfs(&[&"locks", &"--path", &site.scratch.dir()]).status_is(&[1]).stderr.contains("not on a mounted"));
-    assert!(lunfs(&[&"top", &a.dir()]).status_is(&[1]).stderr.contains("needs a terminal"));
     [a, b, c].into_iter().for_each(Mount::umount);
 }
 
@@ -414,13 +416,16 @@ fn the_page_shows_names_as_text_and_a_killed_node_without_a_reload() {
     lunfs(&[&"service", &"add", &a.dir(), &"backup", &"--", &"sleep", &"1000"]).ok();
     let mut browser = Browser::start(&site.scratch.path("profile"));
     browser.resize(1200, 800);
+    let own_name = fs::read_to_string("/proc/self/comm").unwrap();
 
     while_writing(&[a.path(name), b.path(name)], || {
         for (address, is_trusted) in [("node.test", false), ("127.0.0.1", true)] {
             browser.open(&format!("http://{address}:{port}/"));
             let expected = if is_trusted { name } else { "inode " };
             eventually("the contended file is shown", || browser.text("#locks").contains(expected));
+            eventually("its writer is shown", || browser.text("#programs").contains(expected));
             assert_eq!(browser.text("body").contains("<script>"), is_trusted);
+            assert_eq!(browser.text("#programs").contains(own_name.trim_end()), is_trusted);
         }
         browser.open(&format!("http://node.test:{port}/#token={TOKEN}"));
         eventually("the token shows the name", || browser.text("#locks").contains("<script>window.ran=1"));

@@ -9,6 +9,7 @@ use fuse_mount::control::faults::Faults;
 use fuse_mount::control::quotas::QuotaUsage;
 use fuse_mount::control::roster::Roster;
 use fuse_mount::control::symptoms::Symptoms;
+use fuse_mount::control::usage::Usage;
 use fuse_mount::mount::{mountinfo, target};
 use inspect::health::{faults, view};
 use monitor::{Event, Source, Space, Status};
@@ -64,6 +65,17 @@ impl Source for MountSource {
 
     fn contention(&self) -> Option<Contention> {
         contention(&Daemon::at(&self.0)?, None).ok()
+    }
+
+    fn usage(&self) -> Option<Usage> {
+        let mut usage = Daemon::at(&self.0)?.usage().ok()?;
+        let programs = usage.programs.iter_mut();
+        let texts =
+            programs.flat_map(|it| [&mut it.node, &mut it.call].into_iter().chain(&mut it.name).chain(&mut it.path));
+        for text in texts.chain(&mut usage.unanswered) {
+            *text = escape(text.as_bytes());
+        }
+        Some(usage)
     }
 
     fn faults(&self) -> Option<Faults> {

@@ -28,6 +28,8 @@ pub(crate) struct FuseReply {
     requests: Arc<InFlightRequests>,
     unique: u64,
     is_sent: bool,
+    /// The file data that the request has read, written or copied.
+    data_bytes: u64,
     tracked: Option<Box<dyn InterceptedRequest>>,
 }
 
@@ -39,7 +41,14 @@ impl FuseReply {
         summary: RequestSummary,
     ) -> Self {
         requests.begin(unique, summary);
-        Self { channel: Arc::clone(channel), requests: Arc::clone(requests), unique, is_sent: false, tracked: None }
+        Self {
+            channel: Arc::clone(channel),
+            requests: Arc::clone(requests),
+            unique,
+            is_sent: false,
+            data_bytes: 0,
+            tracked: None,
+        }
     }
 
     /// Attaches the interceptor's state of the request, if the session has an interceptor.
@@ -60,7 +69,8 @@ impl FuseReply {
     }
 
     /// Replies to a READ.
-    pub(super) async fn data(self, data: &[u8]) {
+    pub(super) async fn data(mut self, data: &[u8]) {
+        self.data_bytes = data.len() as u64;
         match &self.tracked {
             Some(tracked) if !tracked.may_deliver().await => self.error(Errno::IO),
             _ => self.bytes(data),
@@ -154,11 +164,13 @@ impl FuseReply {
         self.send(0, &[entry_out(&entry).as_bytes(), open_out(opened, is_parallel).as_bytes()]);
     }
 
-    pub(super) fn written(self, size: u32) {
+    pub(super) fn written(mut self, size: u32) {
+        self.data_bytes = size.into();
         self.value(&WriteOut { size, padding: 0 });
     }
 
-    pub(super) fn copied(self, bytes_copied: u64) {
+    pub(super) fn copied(mut self, bytes_copied: u64) {
+        self.data_bytes = bytes_copied;
         self.value(&CopyFileRangeOut { bytes_copied });
     }
 
@@ -216,7 +228,7 @@ impl FuseReply {
     fn send(&mut self, error: i32, parts: &[&[u8]]) {
         self.is_sent = true;
         // This precedes the reply, because the kernel may reuse the request ID as soon as it has that.
-        let is_timed_out = self.requests.end(self.unique);
+        let is_timed_out = self.requests.end(self.unique, self.data_bytes);
         // Programs repeat a call after EINTR.
         let error = if is_timed_out && error == -Errno::INTR.0 { -libc::ETIMEDOUT } else { error };
         match self.tracked.take() {
