@@ -111,8 +111,17 @@ pub fn read() -> io::Result<Vec<Mount>> {
 /// When /proc is not there.
 #[doc(hidden)]
 pub fn read_with_roots() -> io::Result<Vec<(Mount, PathBuf)>> {
+    of_process_with_roots("self")
+}
+
+/// As [`read_with_roots`], for any process.
+///
+/// # Errors
+/// When it has exited.
+#[doc(hidden)]
+pub fn of_process_with_roots(process: impl fmt::Display) -> io::Result<Vec<(Mount, PathBuf)>> {
     let with_root = |line: &[u8]| parse_line(line).zip(line.split(|byte| *byte == b' ').nth(3).map(unescape));
-    Ok(proc::bytes("self", "mountinfo")?.split(|byte| *byte == b'\n').filter_map(with_root).collect())
+    Ok(proc::bytes(process, "mountinfo")?.split(|byte| *byte == b'\n').filter_map(with_root).collect())
 }
 
 /// The mounts that another process sees.

@@ -20,6 +20,12 @@ impl Fs {
         )
     }
 
+    /// Records that an earlier mount has reached `ino` by `path` from `dir`, for [`Fs::path_of_lock`].
+    #[doc(hidden)]
+    pub fn inherit_path(&self, ino: InodeNo, dir: InodeNo, path: &[u8]) {
+        self.volume.refs.inherit_path(ino, dir, path);
+    }
+
     /// The changes of an inode that would be lost if this process ended now.
     #[must_use]
     pub fn unsynced(&self, ino: InodeNo) -> Unsynced {

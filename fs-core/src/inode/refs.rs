@@ -57,9 +57,15 @@ struct Inner {
     scanned: HashMap<u32, u64>,
     /// Files that were seen in the middle of a truncation, with their block counts.
     truncating: BTreeMap<InodeNo, u64>,
+    /// A directory and a relative path for each inode that only an earlier mount has looked up. Only reports use these.
+    inherited_paths: HashMap<InodeNo, (InodeNo, Box<[u8]>)>,
 }
 
 impl Inner {
+    fn entry_of(&self, ino: InodeNo) -> Option<&(InodeNo, Box<[u8]>)> {
+        self.held.get(&ino).and_then(|held| held.entry.as_ref()).or_else(|| self.inherited_paths.get(&ino))
+    }
+
     fn queue(&mut self, ino: InodeNo) {
         if self.queued.insert(ino) {
             self.orphans.push_back(ino);
@@ -144,6 +150,7 @@ impl Refs {
         }
         let Some(held) = inner.held.remove(&ino) else { return };
         shrink(&mut inner.held);
+        inner.inherited_paths.remove(&ino);
         self.check_count(&mut inner);
         if held.unlinked || !held.needs_iopen {
             inner.iopen_requested.remove(&ino);
@@ -229,6 +236,10 @@ impl Refs {
         });
     }
 
+    pub(crate) fn inherit_path(&self, ino: InodeNo, dir: InodeNo, path: &[u8]) {
+        self.inner.lock().inherited_paths.insert(ino, (dir, path.into()));
+    }
+
     /// Forgets the recorded entry of `ino`, which this node has just renamed. The kernel moves that dentry.
     pub(crate) fn forget_entry(&self, ino: InodeNo) {
         self.change(ino, |held| held.entry = None);
@@ -260,7 +271,7 @@ impl Refs {
             let mut first = PATH_DEPTH_MAX;
             while ino != root
                 && first > 0
-                && let Some((parent, name)) = inner.held.get(&ino).and_then(|held| held.entry.as_ref())
+                && let Some((parent, name)) = inner.entry_of(ino)
             {
                 names[first] = name;
                 ino = *parent;

@@ -74,6 +74,9 @@ impl ActiveMount {
             }
             runtime.block_on(start_tracking(&volume.fs, tracker, &locks, inheritance));
         }
+        if inheritance.is_some() {
+            super::takeover::paths::restore(&volume.fs, &volume.frontend.cache, fs);
+        }
         if volume.mode.is_shared() {
             super::managers::limit_waits(&attached.session.in_flight());
         }

@@ -3,6 +3,7 @@
 
 #![allow(unsafe_code)] // Inherited descriptors are known only by their numbers.
 
+pub(super) mod paths;
 pub(crate) mod reclaim;
 
 use std::fs::File;
