@@ -1,5 +1,4 @@
-//! Implements the steps of fsync(2), sync(2) and statfs(2) other than the journal commit, and the idle commit for hosts
-//! that never see sync(2).
+//! Provides fsync(2), sync(2) and statfs(2), and the idle commit for hosts that never see sync(2).
 
 use std::pin::pin;
 use std::time::Duration;
@@ -10,13 +9,57 @@ use super::{Fs, OpFuture};
 use crate::error::FsError;
 use crate::glock::service::{Mode, Name};
 use crate::mount;
-use crate::types::InodeNo;
 use crate::types::fast::boxed;
+use crate::types::{InodeNo, Statfs};
 
 /// A node is idle after one such period without a change, so its commit starts at most two periods after the last one.
 const IDLE_PERIOD: Duration = Duration::from_millis(40);
 
 impl Fs {
+    /// Returns when all changes that any node made to the file or directory before the call are durable.
+    ///
+    /// # Errors
+    /// Device errors, `Interrupted`, `Withdrawn`.
+    pub fn fsync(&self, ino: InodeNo) -> OpFuture<'_, ()> {
+        boxed(move || async move {
+            self.sync_peers(ino).await?;
+            self.checked(self.volume.journal.sync_inode(ino).await).await
+        })
+    }
+
+    /// Makes all changes of this node durable. Afterwards [`Fs::statfs`] on any node counts the space that they have
+    /// freed.
+    ///
+    /// # Errors
+    /// Device errors, `Withdrawn`.
+    pub fn sync(&self) -> OpFuture<'_, ()> {
+        boxed(move || async move {
+            // A failure to update the free space must not prevent the commit.
+            self.handle_background_result(self.publish_free_space().await);
+            self.handle_background_result(self.if_writable(crate::peers::deferred::demote_all(&self.volume)).await);
+            self.checked(self.volume.journal.sync().await).await
+        })
+    }
+
+    /// # Errors
+    /// `Withdrawn`.
+    pub fn statfs(&self) -> OpFuture<'_, Statfs> {
+        boxed(move || async move {
+            self.volume.disk.health.check()?;
+            self.handle_background_result(self.free_queued_orphans().await);
+            self.checked(mount::counts::refresh_with_timeout(&self.volume).await).await?;
+            let counts = self.volume.counts();
+            let number = |count: i64| u64::try_from(count).unwrap_or(0);
+            Ok(Statfs {
+                block_size_bytes: self.volume.block_size().bytes_u32(),
+                blocks_total: number(counts.total),
+                blocks_free: number(counts.free),
+                inodes_used: number(counts.dinodes),
+                name_max_bytes: 255,
+            })
+        })
+    }
+
     /// As [`Fs::fsync`], except for timestamps.
     ///
     /// # Errors

@@ -1,0 +1,99 @@
+//! Provides the operations that read and write the data of a file.
+
+use super::{Fs, OpFuture, ReadData, Synchronous};
+use crate::ops;
+use crate::ops::data::Written;
+use crate::types::fast::boxed;
+use crate::types::{Caller, InodeNo, SeekTarget, WriteFlags};
+
+impl Fs {
+    /// # Errors
+    /// As [`ops::data::read`].
+    pub fn read(&self, ino: InodeNo, offset_bytes: u64, len_bytes: u32) -> OpFuture<'_, ReadData> {
+        boxed(
+            move || async move { self.checked(ops::data::read(&self.volume, ino, offset_bytes, len_bytes).await).await },
+        )
+    }
+
+    /// As [`Fs::read`], for a page cache that keeps the data until it is invalidated. With `changes`, the cache may
+    /// dirty the pages and write them back later.
+    ///
+    /// # Errors
+    /// As [`ops::data::read`].
+    pub fn read_pages(&self, ino: InodeNo, offset_bytes: u64, len_bytes: u32, changes: bool) -> OpFuture<'_, ReadData> {
+        boxed(move || async move {
+            self.checked(ops::data::read_pages(&self.volume, ino, offset_bytes, len_bytes, changes).await).await
+        })
+    }
+
+    /// Returns the number of bytes written. [`ops::data::write`] says when a write is short.
+    ///
+    /// # Errors
+    /// As [`ops::data::write`].
+    pub fn write(
+        &self,
+        ino: InodeNo,
+        offset_bytes: u64,
+        data: Vec<u8>,
+        flags: WriteFlags,
+        caller: Caller,
+    ) -> OpFuture<'_, u32> {
+        boxed(move || async move {
+            if flags.from_cache {
+                return Ok(self.write_back(ino, offset_bytes, data, flags).await?.len);
+            }
+            let _changing = self.begin_write(ino, offset_bytes, data.len(), flags).await?;
+            let ship = || self.ship_write(ino, (offset_bytes, &data), flags, caller);
+            if let Some(shipped) = self.try_shipping(ino, ship).await {
+                return self.checked(shipped).await;
+            }
+            let write = || ops::data::write(&self.volume, ino, offset_bytes, &data, flags, caller);
+            Ok(self.run_change(write).await?.len)
+        })
+    }
+
+    /// As [`Fs::write`], for the writeback of a page cache. It never extends the file, because the cache may not know
+    /// the size.
+    ///
+    /// # Errors
+    /// As [`ops::data::write`].
+    pub fn write_back(
+        &self,
+        ino: InodeNo,
+        offset_bytes: u64,
+        data: Vec<u8>,
+        flags: WriteFlags,
+    ) -> OpFuture<'_, Written> {
+        boxed(move || async move {
+            let flags = WriteFlags { from_cache: true, ..flags };
+            let _changing = self.begin_write(ino, offset_bytes, data.len(), flags).await?;
+            let write = || ops::data::write(&self.volume, ino, offset_bytes, &data, flags, Caller::default());
+            // There is no lease check: the reply reveals no data, and the kernel must be able to drop its dirty pages
+            // after the lease has expired.
+            let _permit = self.volume.gate.pass().await?;
+            // The kernel sends one page at a time. A node that peers may be about to evict therefore does not commit
+            // here: the host commits after the whole writeback.
+            let is_batched = self.volume.options.synchronous != Synchronous::Everything;
+            let written =
+                if is_batched { self.with_contention_retry(write).await } else { self.retry_and_sync(write).await };
+            self.handle_error(&written);
+            written
+        })
+    }
+
+    /// # Errors
+    /// As [`ops::data::seek`].
+    pub fn seek(&self, ino: InodeNo, offset_bytes: u64, target: SeekTarget) -> OpFuture<'_, u64> {
+        boxed(move || async move { self.checked(ops::data::seek(&self.volume, ino, offset_bytes, target).await).await })
+    }
+
+    /// The offset on the device of the file's byte at `offset_bytes`, if that byte has a fixed location.
+    ///
+    /// # Errors
+    /// As `ops::data::device_offset`.
+    pub fn device_offset(&self, ino: InodeNo, offset_bytes: u64) -> OpFuture<'_, Option<u64>> {
+        boxed(
+            move || async move { self.checked(ops::data::device_offset(&self.volume, ino, offset_bytes).await).await },
+        )
+    }
+}
