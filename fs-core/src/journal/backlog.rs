@@ -18,6 +18,7 @@ use super::runs::BlockRuns;
 use crate::error::FsError;
 use crate::types::BlockAddr;
 
+/// Bounds the wait of peers for a replay or a demotion, whatever the size of the journal.
 const LIMIT: Duration = Duration::from_secs(1);
 /// The limit before a planned unmount. Below this, the batches would be too small to keep the disk busy.
 const DRAINING_LIMIT: Duration = Duration::from_millis(125);
@@ -26,6 +27,15 @@ const BYTES_PER_SECOND: u64 = 32 << 20;
 /// The number of blocks at which a transaction is committed in the background, so that an fsync does not have to write
 /// them all.
 const RUNNING_BLOCKS_MAX: usize = 1024;
+/// A waiting change lets the checkpoint write this many times what the change adds, so that the backlog shrinks.
+const WAIT_FACTOR: u32 = 2;
+
+/// A waiting change's position in the queue. The checkpoint's progress is measured in write time, like the backlog.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Ticket {
+    /// The value of [`Backlog::checkpointed`] at which the change may proceed.
+    due_at: Duration,
+}
 
 #[derive(Debug, Default)]
 pub(super) struct Backlog {
@@ -33,16 +43,19 @@ pub(super) struct Backlog {
     /// of its own.
     pub(super) sealed: BlockRuns,
     pub(super) committed: BlockRuns,
-    /// The sum of the runs of each transaction in the log. Adjacent blocks of different transactions merge in a replay
-    /// only until the tail passes the older one.
+    /// The sum of the runs of each transaction in the log. `committed` can have far fewer runs, because it merges the
+    /// adjacent blocks of different transactions. That count is too low for a later replay: when the tail of the log
+    /// passes the older transaction, the blocks of the newer one are scattered again.
     pub(super) logged_runs: usize,
     /// The write time of all blocks that have been checkpointed.
     pub(super) checkpointed: Duration,
-    /// The value of `checkpointed` that the last waiting change needs.
-    last_ticket: Duration,
-    /// The last transaction at the previous commit interval, and at the one before. The latter is due for a checkpoint.
+    /// When the newest [`Ticket`] is due. The next change queues behind it.
+    last_ticket_due_at: Duration,
+    /// The number of the newest flushed transaction at the last commit interval.
     aging: u64,
+    /// The same at the interval before that. The transactions up to this one are due for a checkpoint.
     aged: u64,
+    /// An unmount is planned, so [`DRAINING_LIMIT`] applies.
     pub(super) is_draining: bool,
 }
 
@@ -53,8 +66,11 @@ impl Backlog {
 }
 
 impl State {
-    /// Whether a change of the block adds no request to a replay. From the middle of a run it would, once the tail has
-    /// passed the rest of that run.
+    /// Whether the block is in the backlog already, so that a change of it need not wait.
+    ///
+    /// In the runs of older transactions, only the first and the last block count. A changed block stays in the log
+    /// after the tail has passed the rest of its run, and then takes a request of its own. Changes of every second
+    /// block would thus turn one request into many.
     fn is_free_to_change(&self, addr: BlockAddr) -> bool {
         self.running.runs.contains(addr) || self.backlog.sealed.ends_run(addr) || self.backlog.committed.ends_run(addr)
     }
@@ -89,14 +105,15 @@ impl Journal {
             || self.write_time(state, &state.running.runs) > state.backlog.limit() / 4
     }
 
-    /// The length of the log counts too, because a replay reads all of it.
     pub(super) fn is_checkpoint_due(&self, state: &State) -> bool {
         let Some(oldest) = state.flushed.front() else { return false };
-        let length = self.map.distance(oldest.start, state.next);
-        oldest.number <= state.backlog.aged
-            || length > self.map.blocks() / 2
-            || self.transfer_time(length.into()) > LIMIT / 2
-            || self.replay_time(state) > state.backlog.limit() / 2
+        let log_blocks = self.map.distance(oldest.start, state.next);
+        let has_aged = oldest.number <= state.backlog.aged;
+        // Changes wait once the journal is full.
+        let is_half_full = log_blocks > self.map.blocks() / 2;
+        // A replay reads the whole log, however few blocks it then writes.
+        let is_slow_to_read = self.transfer_time(log_blocks.into()) > LIMIT / 2;
+        has_aged || is_half_full || is_slow_to_read || self.replay_time(state) > state.backlog.limit() / 2
     }
 
     fn is_backlog_full(&self, state: &State) -> bool {
@@ -104,11 +121,12 @@ impl Journal {
         uncommitted + self.replay_time(state) > state.backlog.limit()
     }
 
-    /// If `change` has to wait, returns the value of `Backlog::checkpointed` at which it may proceed.
-    pub(super) fn take_ticket(&self, change: &Change) -> Option<Duration> {
+    /// If `change` has to wait, queues it behind the changes that wait already.
+    pub(super) fn take_ticket(&self, change: &Change) -> Option<Ticket> {
         let state = &mut *self.state.lock();
         if !self.is_backlog_full(state) {
-            state.backlog.last_ticket = Duration::ZERO;
+            // The waiting changes may all proceed, so the queue is empty.
+            state.backlog.last_ticket_due_at = Duration::ZERO;
             return None;
         }
         let addrs = change.blocks.keys().copied().chain(self.rgrps.blocks_of(&change.bits));
@@ -119,18 +137,20 @@ impl Journal {
         if added.blocks() == 0 {
             return None;
         }
-        let price = 2 * self.write_time(state, &added);
+        let wait = WAIT_FACTOR * self.write_time(state, &added);
         let backlog = &mut state.backlog;
-        backlog.last_ticket = backlog.last_ticket.max(backlog.checkpointed) + price;
-        Some(backlog.last_ticket)
+        let end_of_queue = backlog.last_ticket_due_at.max(backlog.checkpointed);
+        backlog.last_ticket_due_at = end_of_queue + wait;
+        Some(Ticket { due_at: backlog.last_ticket_due_at })
     }
 
-    /// Checkpoints until `ticket` is reached or the backlog is within its limit.
-    pub(super) async fn wait_for_ticket(&self, ticket: Duration) -> Result<(), FsError> {
-        let must_wait = |state: &State| state.backlog.checkpointed < ticket && self.is_backlog_full(state);
+    /// Checkpoints until `ticket` is due or the backlog is within its limit.
+    pub(super) async fn wait_for_ticket(&self, ticket: Ticket) -> Result<(), FsError> {
+        let must_wait = |state: &State| state.backlog.checkpointed < ticket.due_at && self.is_backlog_full(state);
         while must_wait(&self.state.lock()) {
-            if !self.checkpoint_if(must_wait).await? && must_wait(&self.state.lock()) {
-                // The whole backlog is uncommitted.
+            let has_checkpointed = self.checkpoint_if(must_wait).await?;
+            if !has_checkpointed && must_wait(&self.state.lock()) {
+                // The whole backlog is uncommitted, and only committed blocks can be checkpointed.
                 self.flush_running(false).await?;
             }
         }
