@@ -7,14 +7,23 @@ use std::time::Duration;
 use crate::bounded::BoundedMap;
 use crate::types::InodeNo;
 
-/// The number of contiguous block addresses that form a neighbourhood.
+/// The number of contiguous block addresses that form a neighbourhood: one for each bit of its bitmap.
 const SPAN: u64 = u128::BITS as u64;
+/// Bounds the memory of a set, which then covers up to two million inodes.
 const NEIGHBOURHOODS_MAX: usize = 16_384;
-/// The most subdirectories that are remembered, and the most that one readdir prefetches.
+/// The most subdirectories that are remembered. Those that a depth-first scan would reach last are dropped.
 const SUBDIRECTORIES_MAX: usize = 1024;
+/// The *lead* is the number of directories that are prefetched and not yet listed. A readdir fills it up to this, and
+/// never prefetches more than this.
 const LEAD_MAX: usize = 16;
+/// The most prefetched directories that are remembered. Those that the scan skips would otherwise accumulate.
+const PREFETCHED_MAX: usize = 4 * LEAD_MAX;
 /// This many descents into listed subdirectories indicate a tree scan.
 const DESCENTS_MIN: u32 = 3;
+/// The count of descents stops here, and any other readdir halves it. An established scan thus survives one such
+/// readdir, but not two in a row.
+const DESCENTS_MAX: u32 = 2 * DESCENTS_MIN;
+/// A longer gap between two events ends a [`Streak`].
 const STREAK_GAP_MAX: Duration = Duration::from_millis(100);
 
 /// A set of inodes, grouped into neighbourhoods by address. Once it is full, it evicts neighbourhoods at random.
@@ -108,23 +117,29 @@ pub(crate) struct Listings {
     pub(crate) prefetched_cookies: Option<(InodeNo, std::ops::Range<u64>)>,
     /// Listed subdirectories, in the order of a depth-first scan.
     subdirectories: VecDeque<InodeNo>,
+    /// Directories that are prefetched and not yet listed, the newest first.
     prefetched: VecDeque<InodeNo>,
+    /// The evidence for a tree scan; see [`DESCENTS_MIN`] and [`DESCENTS_MAX`].
     descents: u32,
 }
 
+/// Returns whether `ino` was in the queue.
 fn remove(queue: &mut VecDeque<InodeNo>, ino: InodeNo) -> bool {
-    queue.iter().position(|it| *it == ino).and_then(|index| queue.remove(index)).is_some()
+    let Some(index) = queue.iter().position(|it| *it == ino) else { return false };
+    queue.remove(index);
+    true
 }
 
 impl Listings {
     /// Records the start of a listing of `dir`, and returns the directories that a tree scan will list next.
     pub(crate) fn descend(&mut self, dir: InodeNo, is_cached: bool, children: &[InodeNo]) -> Vec<InodeNo> {
         let is_prefetched = remove(&mut self.prefetched, dir);
+        // A scan of cached directories needs no prefetch, unless it is the prefetch that has cached them.
         if is_cached && !is_prefetched {
             return Vec::new();
         }
         let is_descent = is_prefetched || remove(&mut self.subdirectories, dir);
-        self.descents = if is_descent { (self.descents + 1).min(2 * DESCENTS_MIN) } else { self.descents / 2 };
+        self.descents = if is_descent { (self.descents + 1).min(DESCENTS_MAX) } else { self.descents / 2 };
         for child in children.iter().rev() {
             self.subdirectories.push_front(*child);
         }
@@ -132,13 +147,17 @@ impl Listings {
         if self.descents < DESCENTS_MIN {
             return Vec::new();
         }
-        // The scan may skip some directories, or return to them much later, so each readdir prefetches at least one.
-        let count = LEAD_MAX.saturating_sub(self.prefetched.len()).max(children.len()).clamp(1, LEAD_MAX);
+        let missing_lead = LEAD_MAX.saturating_sub(self.prefetched.len());
+        // The children come next in the scan, so they are prefetched even if the lead is full.
+        let wanted = missing_lead.max(children.len());
+        // The lead may be full of directories that the scan skips, or returns to much later, so each readdir prefetches
+        // at least one.
+        let count = wanted.clamp(1, LEAD_MAX);
         let next: Vec<_> = self.subdirectories.drain(..count.min(self.subdirectories.len())).collect();
         for ino in &next {
             self.prefetched.push_front(*ino);
         }
-        self.prefetched.truncate(4 * LEAD_MAX);
+        self.prefetched.truncate(PREFETCHED_MAX);
         next
     }
 }
