@@ -21,14 +21,15 @@ use self::changes::{Changes, Part};
 use crate::env::Env;
 use crate::types::InodeNo;
 
-/// The longest pause.
+/// The longest pause. It bounds the wait of writers, also if the node that makes the copy fails.
 pub const PAUSE_MAX: Duration = Duration::from_millis(1500);
-/// The most inodes of a watch, and so of a copy.
+/// The most inodes of a watch, and so of a copy. It bounds the memory that a peer's requests can take.
 pub const INODES_MAX: usize = 4_000_000;
 /// A watch ends when its record takes more memory.
 const RECORD_BYTES_MAX: usize = 32 << 20;
+/// Peers begin watches, so their number needs a bound too.
 const WATCHES_MAX: usize = 64;
-/// A watch ends when its copy has sent no request for this long.
+/// A watch ends when its copy has sent no request for this long, because a node that fails does not end it.
 const IDLE_MAX: Duration = Duration::from_secs(15 * 60);
 
 /// The host's shared mappings, through which programs change files without an operation.
@@ -39,6 +40,21 @@ pub trait Mappings: Send + Sync {
         is_selected: &'a (dyn Fn(InodeNo) -> bool + Sync),
         pause: BoxFuture<'static, ()>,
     ) -> BoxFuture<'a, ()>;
+}
+
+/// Why a request about a watch has failed. The copy treats all causes alike, since it can rely on no record then.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum WatchError {
+    /// The watch has ended, or has never begun.
+    Ended,
+    /// See [`WATCHES_MAX`].
+    TooManyWatches,
+    /// See [`INODES_MAX`].
+    TooManyInodes,
+    /// The host has provided no [`Mappings`], so stores to them cannot be recorded.
+    NoMappings,
+    /// The pause was ended while the mappings were being written back.
+    Resumed,
 }
 
 /// The watches on this node, by the number that their copy has chosen.
@@ -53,6 +69,12 @@ struct State {
     watches: BTreeMap<u64, Watch>,
     /// The inodes that the running operations change.
     changing: Vec<InodeNo>,
+}
+
+impl State {
+    fn watch_mut(&mut self, id: u64) -> Result<&mut Watch, WatchError> {
+        self.watches.get_mut(&id).ok_or(WatchError::Ended)
+    }
 }
 
 #[derive(Default)]
@@ -73,8 +95,15 @@ struct Pause {
 }
 
 impl Pause {
+    fn begin(env: &dyn Env) -> Self {
+        Self { until: env.monotonic() + PAUSE_MAX, blocks_operations: false, waiters: watch::Sender::new(()) }
+    }
+
+    /// Completes when the pause is dropped or its time is over.
     fn end(&self, env: &Arc<dyn Env>) -> BoxFuture<'static, ()> {
-        let (env, until, mut resumed) = (Arc::clone(env), self.until, self.waiters.subscribe());
+        let env = Arc::clone(env);
+        let until = self.until;
+        let mut resumed = self.waiters.subscribe();
         Box::pin(async move {
             select(pin!(resumed.changed()), env.sleep(until.saturating_sub(env.monotonic()))).await;
         })
@@ -97,12 +126,14 @@ impl<const N: usize> Drop for Changing<'_, N> {
                 state.changing.swap_remove(index);
             }
         }
-        state.watches.retain(|_, watch| {
-            for (ino, part) in self.parts.iter().filter(|(ino, _)| watch.inodes.contains(ino.get())) {
-                watch.record_bytes += watch.record.add(*ino, part);
+        for watch in state.watches.values_mut() {
+            for (ino, part) in &self.parts {
+                if watch.inodes.contains(ino.get()) {
+                    watch.record_bytes += watch.record.add(*ino, part);
+                }
             }
-            watch.record_bytes <= RECORD_BYTES_MAX && !watch.has_expired(self.env)
-        });
+        }
+        state.watches.retain(|_, watch| watch.record_bytes <= RECORD_BYTES_MAX && !watch.has_expired(self.env));
     }
 }
 
@@ -120,11 +151,17 @@ impl Watches {
         env: &Arc<dyn Env>,
         parts: &[(InodeNo, Part<&[u8]>)],
     ) -> Option<BoxFuture<'static, ()>> {
-        self.state.lock().watches.values().find_map(|watch| {
-            let pause =
-                watch.pause.as_ref().filter(|pause| pause.blocks_operations && env.monotonic() < pause.until)?;
-            parts.iter().any(|(ino, _)| watch.inodes.contains(ino.get())).then(|| pause.end(env))
-        })
+        let state = self.state.lock();
+        for watch in state.watches.values() {
+            if let Some(pause) = &watch.pause
+                && pause.blocks_operations
+                && env.monotonic() < pause.until
+                && parts.iter().any(|(ino, _)| watch.inodes.contains(ino.get()))
+            {
+                return Some(pause.end(env));
+            }
+        }
+        None
     }
 
     /// Begins an operation that changes `parts`.
@@ -144,61 +181,77 @@ impl Watches {
         }
     }
 
-    /// Begins an empty watch, in place of an earlier one. `None`: there are too many.
-    pub(crate) fn begin(&self, env: &dyn Env, id: u64) -> Option<()> {
+    /// Begins an empty watch, which replaces an earlier one with the same `id`.
+    pub(crate) fn begin(&self, env: &dyn Env, id: u64) -> Result<(), WatchError> {
         let watches = &mut self.state.lock().watches;
         watches.retain(|other, watch| *other != id && !watch.has_expired(env));
         let watch = Watch { last_request: env.monotonic(), ..Watch::default() };
-        (watches.len() < WATCHES_MAX).then(|| drop(watches.insert(id, watch)))
+        if watches.len() >= WATCHES_MAX {
+            return Err(WatchError::TooManyWatches);
+        }
+        watches.insert(id, watch);
+        Ok(())
     }
 
     pub(crate) fn end(&self, id: u64) {
         self.state.lock().watches.remove(&id);
     }
 
-    /// Like the following methods, this returns `None` if the watch has ended.
-    pub(crate) fn add(&self, env: &dyn Env, id: u64, inodes: &[InodeNo]) -> Option<()> {
+    pub(crate) fn add(&self, env: &dyn Env, id: u64, inodes: &[InodeNo]) -> Result<(), WatchError> {
         let mut state = self.state.lock();
-        let watch = state.watches.get_mut(&id).filter(|watch| watch.inodes.len() <= INODES_MAX as u64)?;
+        let watch = state.watch_mut(id)?;
+        if watch.inodes.len() > INODES_MAX as u64 {
+            return Err(WatchError::TooManyInodes);
+        }
         watch.last_request = env.monotonic();
         watch.inodes.extend(inodes.iter().map(|ino| ino.get()));
-        Some(())
+        Ok(())
     }
 
-    pub(crate) fn remove(&self, id: u64, inodes: &[InodeNo]) -> Option<()> {
-        self.state.lock().watches.get_mut(&id)?.inodes -= RoaringTreemap::from_iter(inodes.iter().map(|ino| ino.get()));
-        Some(())
+    pub(crate) fn remove(&self, id: u64, inodes: &[InodeNo]) -> Result<(), WatchError> {
+        self.state.lock().watch_mut(id)?.inodes -= RoaringTreemap::from_iter(inodes.iter().map(|ino| ino.get()));
+        Ok(())
     }
 
     /// Begins a pause unless there has been one since the last `resume`, and records the stores to mappings.
-    pub(crate) async fn pause(&self, env: &Arc<dyn Env>, id: u64) -> Option<()> {
-        let new =
-            || Pause { until: env.monotonic() + PAUSE_MAX, blocks_operations: false, waiters: watch::Sender::new(()) };
-        let end = self.state.lock().watches.get_mut(&id)?.pause.get_or_insert_with(new).end(env);
+    pub(crate) async fn pause(&self, env: &Arc<dyn Env>, id: u64) -> Result<(), WatchError> {
+        let end = {
+            let mut state = self.state.lock();
+            let watch = state.watch_mut(id)?;
+            // An earlier pause keeps its deadline, so that repeated requests cannot prolong the wait of writers.
+            let pause = watch.pause.get_or_insert_with(|| Pause::begin(&**env));
+            pause.end(env)
+        };
         let is_watched =
             |ino: InodeNo| self.state.lock().watches.get(&id).is_some_and(|it| it.inodes.contains(ino.get()));
-        self.mappings.get()?.write_back(&is_watched, end).await;
-        self.state.lock().watches.get_mut(&id)?.pause.as_mut()?.blocks_operations = true;
-        Some(())
+        let mappings = self.mappings.get().ok_or(WatchError::NoMappings)?;
+        mappings.write_back(&is_watched, end).await;
+
+        let mut state = self.state.lock();
+        let pause = state.watch_mut(id)?.pause.as_mut().ok_or(WatchError::Resumed)?;
+        pause.blocks_operations = true;
+        Ok(())
     }
 
-    pub(crate) fn resume(&self, id: u64) -> Option<()> {
-        self.state.lock().watches.get_mut(&id)?.pause = None;
-        Some(())
+    pub(crate) fn resume(&self, id: u64) -> Result<(), WatchError> {
+        self.state.lock().watch_mut(id)?.pause = None;
+        Ok(())
     }
 
     /// Passes the record to `take`, which removes the changes that it reports.
-    pub(crate) fn collect<T>(&self, id: u64, take: impl FnOnce(&mut Changes) -> T) -> Option<T> {
+    pub(crate) fn collect<T>(&self, id: u64, take: impl FnOnce(&mut Changes) -> T) -> Result<T, WatchError> {
         let State { watches, changing } = &mut *self.state.lock();
-        let watch = watches.get_mut(&id)?;
+        let watch = watches.get_mut(&id).ok_or(WatchError::Ended)?;
+        // An operation that is still running counts as a change. Its parts are recorded at its end.
         for ino in changing.iter().filter(|ino| watch.inodes.contains(ino.get())) {
             watch.record.add(*ino, &Part::<&[u8]>::ATTRIBUTES);
         }
         let taken = take(&mut watch.record);
+        // `take` does not say how much memory it has freed, so the count is an upper bound until the record is empty.
         if watch.record.0.is_empty() {
             watch.record_bytes = 0;
         }
-        Some(taken)
+        Ok(taken)
     }
 }
 

@@ -48,7 +48,7 @@ fn watch(watches: &Watches, env: &dyn Env) {
 }
 
 fn collect(watches: &Watches) -> Option<Vec<Part<Vec<u8>>>> {
-    watches.collect(1, |record| std::iter::from_fn(|| Some(record.pop()?.1)).collect())
+    watches.collect(1, |record| std::iter::from_fn(|| Some(record.pop()?.1)).collect()).ok()
 }
 
 #[tokio::test]

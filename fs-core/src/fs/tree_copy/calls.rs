@@ -10,6 +10,7 @@ use crate::fs::Fs;
 use crate::glock::calls::{Delivery, Members, Session};
 use crate::glock::service::Name;
 use crate::types::InodeNo;
+use crate::watch::WatchError;
 use crate::watch::changes::Part;
 
 /// How often a call is sent to a peer whose queue of calls is full, and the pause in between.
@@ -80,7 +81,7 @@ impl ClusterWatch {
     /// Without `peer`, this node executes the request.
     async fn send_to(&self, fs: &Fs, peer: Option<Session>, request: &Request) -> Option<Reply> {
         let Some(peer) = peer else {
-            return fs.unless_unmounting(fs.execute_watch_request(self.id.get(), request)).await?;
+            return fs.unless_unmounting(fs.execute_watch_request(self.id.get(), request)).await?.ok();
         };
         let (channel, request) = (fs.volume.glocks.calls()?, request.encode(self.id.get()));
         for _ in 0..ATTEMPTS_MAX {
@@ -98,19 +99,25 @@ impl Fs {
     /// The reply to a peer's call, if that is about a watch.
     pub(in crate::fs) async fn serve_watch_call(&self, request: &[u8]) -> Option<Vec<u8>> {
         let (id, request) = Request::decode(request)?;
-        Some(Reply::encode(Box::pin(self.execute_watch_request(id, &request)).await.as_ref()))
+        Some(Reply::encode(Box::pin(self.execute_watch_request(id, &request)).await.as_ref().ok()))
     }
 
-    async fn execute_watch_request(&self, id: u64, request: &Request) -> Option<Reply> {
+    async fn execute_watch_request(&self, id: u64, request: &Request) -> Result<Reply, WatchError> {
         let (watches, env) = (&self.volume.glocks.watches, &self.volume.env);
         match request {
             Request::Begin => watches.begin(&**env, id)?,
             Request::Add(inodes) => watches.add(&**env, id, inodes)?,
             Request::Remove(inodes) => watches.remove(id, inodes)?,
-            Request::Pause => return watches.pause(env, id).await.and_then(|()| watches.collect(id, Reply::take_from)),
-            Request::Resume => return watches.resume(id).and_then(|()| watches.collect(id, Reply::take_from)),
+            Request::Pause => {
+                watches.pause(env, id).await?;
+                return watches.collect(id, Reply::take_from);
+            }
+            Request::Resume => {
+                watches.resume(id)?;
+                return watches.collect(id, Reply::take_from);
+            }
             Request::End => watches.end(id),
         }
-        Some(Reply::default())
+        Ok(Reply::default())
     }
 }
