@@ -195,7 +195,7 @@ impl Pass<'_> {
             *usage = usage.saturating_add_unsigned(inode.dinode.blocks);
         }
         if !inode.has_flag(flags::SYSTEM) {
-            for record in [u64::from(inode.dinode.uid) * 2, u64::from(inode.dinode.gid) * 2 + 1] {
+            for record in [quota::user_record(inode.dinode.uid), quota::group_record(inode.dinode.gid)] {
                 let usage = self.usage.entry(record).or_default();
                 *usage = usage.saturating_add_unsigned(inode.dinode.blocks);
             }
