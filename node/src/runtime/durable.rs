@@ -10,8 +10,9 @@ use parking_lot::Mutex;
 
 use super::Frontend;
 
-/// How much of a log header the digest covers: the smallest block size. Reads use the largest sector size.
+/// How much of a log header the digest covers: the smallest block size, so that it fits any volume.
 const DIGESTED_BYTES: usize = 512;
+/// The largest sector size, so that a read is aligned on any disk.
 const READ_BYTES: usize = 4096;
 
 /// The last heartbeat and the last commit of a node.
@@ -20,8 +21,22 @@ const READ_BYTES: usize = 4096;
 #[non_exhaustive]
 pub struct Durable {
     pub(super) heartbeat: Mark,
-    /// The offset and the digest of a log header. No node overwrites it before its writer is fenced.
-    commit: Option<(u64, u64)>,
+    commit: Option<Commit>,
+}
+
+/// A log header. No node overwrites it before its writer is fenced.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+struct Commit {
+    offset_bytes: u64,
+    digest: u64,
+}
+
+impl Commit {
+    async fn is_on(self, device: &dyn BlockDevice) -> Result<bool, DeviceError> {
+        let within = self.offset_bytes % READ_BYTES as u64;
+        let sector = device.read(self.offset_bytes - within, IoBuf::zeroed(READ_BYTES)).await?;
+        Ok(sector.get(usize::try_from(within).unwrap_or(0)..).map(digest) == Some(self.digest))
+    }
 }
 
 fn digest(header: &[u8]) -> u64 {
@@ -34,16 +49,16 @@ impl Durable {
     #[must_use]
     pub fn to_words(self) -> [u64; 5] {
         let [nonce, slot_and_generation, sequence] = self.heartbeat.to_words();
-        let (offset, digest) = self.commit.unwrap_or_default();
-        [nonce, slot_and_generation, sequence, offset, digest]
+        let Commit { offset_bytes, digest } = self.commit.unwrap_or_default();
+        [nonce, slot_and_generation, sequence, offset_bytes, digest]
     }
 
     /// The reverse of [`Durable::to_words`].
     #[must_use]
-    pub fn from_words([nonce, slot_and_generation, sequence, offset, digest]: [u64; 5]) -> Option<Self> {
+    pub fn from_words([nonce, slot_and_generation, sequence, offset_bytes, digest]: [u64; 5]) -> Option<Self> {
         Some(Self {
             heartbeat: Mark::from_words([nonce, slot_and_generation, sequence])?,
-            commit: (offset != 0).then_some((offset, digest)),
+            commit: (offset_bytes != 0).then_some(Commit { offset_bytes, digest }),
         })
     }
 
@@ -52,21 +67,24 @@ impl Durable {
     /// # Errors
     /// A read of the device failed.
     pub async fn is_on(&self, device: &dyn BlockDevice, area: &Area) -> Result<bool, DeviceError> {
-        if let Some((offset, expected)) = self.commit {
-            let within = offset % READ_BYTES as u64;
-            let sector = device.read(offset - within, IoBuf::zeroed(READ_BYTES)).await?;
-            if sector.get(usize::try_from(within).unwrap_or(0)..).map(digest) != Some(expected) {
-                let survey = area.survey().await?;
-                let node = self.heartbeat.node();
-                let is_unfenced = survey.epoch().is_none_or(|epoch| {
-                    epoch.has(node) || epoch.victims.iter().any(|it| it.node == node && it.fenced.is_none())
-                });
-                if is_unfenced {
-                    return Ok(false);
-                }
-            }
+        // Once the node is fenced, a peer replays its journal, and any node may then reuse it. A missing commit
+        // therefore proves a rollback only before that. Afterwards the heartbeat alone decides.
+        if let Some(commit) = self.commit
+            && !commit.is_on(device).await?
+            && self.is_unfenced(area).await?
+        {
+            return Ok(false);
         }
         Ok(DiskLineage::read(area).await?.holds(self.heartbeat))
+    }
+
+    /// Whether the disk shows the node as a member, or as a victim that awaits fencing. A disk without an epoch records
+    /// no fencing either.
+    async fn is_unfenced(&self, area: &Area) -> Result<bool, DeviceError> {
+        let survey = area.survey().await?;
+        let node = self.heartbeat.node();
+        let Some(epoch) = survey.epoch() else { return Ok(true) };
+        Ok(epoch.has(node) || epoch.victims.iter().any(|victim| victim.node == node && victim.fenced.is_none()))
     }
 }
 
@@ -83,10 +101,17 @@ impl DurableTracker {
 
     pub(super) fn note_heartbeat(&self, heartbeat: Mark) {
         let mut last = self.last.lock();
-        let commit = last.filter(|last| last.heartbeat.node() == heartbeat.node()).and_then(|last| last.commit);
-        self.frontend.on_durable(*last.insert(Durable { heartbeat, commit }));
+        let commit = match *last {
+            Some(previous) if previous.heartbeat.node() == heartbeat.node() => previous.commit,
+            // `is_on` judges a commit by the fencing of the heartbeat's incarnation, so both must be of the same one.
+            _ => None,
+        };
+        let durable = Durable { heartbeat, commit };
+        *last = Some(durable);
+        self.frontend.on_durable(durable);
     }
 
+    /// Drops the commit from the record, because it may have been overwritten on a disk that is intact.
     pub(super) fn forget_commit(&self) {
         if let Some(last) = self.last.lock().as_mut() {
             last.commit = None;
@@ -98,7 +123,7 @@ impl DurableTracker {
     pub(super) fn note_commit(&self, offset_bytes: u64, header: &[u8], closes_journal: bool) {
         if let Some(last) = self.last.lock().as_mut() {
             // Any node may take a closed journal, and overwrite its headers.
-            last.commit = (!closes_journal).then(|| (offset_bytes, digest(header)));
+            last.commit = if closes_journal { None } else { Some(Commit { offset_bytes, digest: digest(header) }) };
             self.frontend.on_durable(*last);
         }
     }
@@ -137,7 +162,7 @@ mod tests {
         let last = || node.core.durable.last.lock().unwrap();
         fs.mknod(fs.root(), b"file", 0o100_644, (0, 0), Caller::default()).await.unwrap();
         fs.sync().await.unwrap();
-        let (offset, _) = last().commit.unwrap();
+        let offset = last().commit.unwrap().offset_bytes;
         let header = disk.read(offset, IoBuf::zeroed(READ_BYTES)).await.unwrap();
 
         // Deferred mode writes file data like this.

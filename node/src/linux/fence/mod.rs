@@ -10,6 +10,9 @@
 //! # Invariants
 //! * Blocking calls run on threads for blocking work, and never with the node locked.
 //! * The methods of the mount options and of the volume's policy add up. Changes of the policy apply while mounted.
+//!
+//! Some released names differ from the usual terms: `rung` is the name of a fencing method, `person` is a node
+//! descriptor, and [`Input::Equipped`] reports the methods by which this node can be fenced.
 
 mod attempts;
 mod control;
@@ -58,6 +61,7 @@ use watchdog_timer::TestedWatchdog;
 pub use crate::compat::linux_fence::*;
 
 const RESERVATION: &str = "reservation";
+const SAME_HOST: &str = "same host";
 const AGENT: &str = "fence agent";
 const WATCHDOG: &str = "watchdog";
 
@@ -68,6 +72,12 @@ fn unusable(method: &'static str, reason: impl Into<String>) -> FenceError {
 /// Formats an error with its cause.
 fn describe_error(error: &FenceError) -> String {
     std::error::Error::source(error).map_or_else(|| error.to_string(), |source| format!("{error}: {source}"))
+}
+
+/// The part of a failure's description that stays the same when the failure repeats. That of an agent ends in
+/// `(EXIT STATUS): OUTPUT`, and the output differs in each attempt. [`FenceError`] has no separate field for it.
+fn without_agent_output(description: &str) -> &str {
+    description.split_once("): ").map_or(description, |(before, _output)| before)
 }
 
 /// The fencing methods of this node, and their state.
@@ -127,6 +137,7 @@ impl HostFencer {
         }
     }
 
+    /// Whether the operator has chosen to treat a node as fenced once its heartbeats have stopped for long enough.
     fn trusts_silence(&self) -> bool {
         matches!(self.options.method, Method::Lease) || self.setup.lock().stored.policy.silence
     }
@@ -176,6 +187,7 @@ impl HostFencer {
 
     /// Registers a new incarnation with the disk and probes the other methods.
     async fn set_up_incarnation(self: &Arc<Self>, nonce: Nonce) -> Option<Input> {
+        // A mount option that names a kind of reservation overrides the policy.
         let mode = match (&self.options.method, self.setup.lock().stored.policy.reserve) {
             (Method::ScsiPr, _) => ReserveMode::Scsi,
             (Method::Nvme, _) => ReserveMode::Nvme,
@@ -192,18 +204,24 @@ impl HostFencer {
     fn probe(&self, registered: Result<(), FenceError>) -> Input {
         let mut fences = Fences::default();
         let mut findings = Vec::new();
-        let mut record = |method, result: Result<(), FenceError>, fence| {
+        let probes = [
+            (RESERVATION, Fences::RESERVATION, registered),
+            (SAME_HOST, Fences::SAME_HOST, self.same_host.clone().probe()),
+        ];
+        for (method, fence, result) in probes {
             if result.is_ok() {
                 fences = fences.with(fence);
             }
             findings.push(FenceMethodStatus { rung: method, answer: result.map_err(|error| describe_error(&error)) });
-        };
-        record(RESERVATION, registered, Fences::RESERVATION);
-        record("same host", self.same_host.clone().probe(), Fences::SAME_HOST);
+        }
         let has_agent = self.agent().is_some();
-        let fences = if has_agent { fences.with(Fences::AGENT) } else { fences };
+        if has_agent {
+            fences = fences.with(Fences::AGENT);
+        }
+        // Zero stands for no watchdog.
         let watchdog = self.watchdog().map_or(Span(0), |tested| tested.fires_within());
         let mut before = self.findings.lock();
+        // Each incarnation probes again, so only a change is logged.
         if *before != findings {
             for finding in &findings {
                 tracing::info!("fencing method {finding}");
@@ -216,9 +234,10 @@ impl HostFencer {
     /// Kills the daemon of a same-host peer, unless it has already exited.
     fn kill(&self, target: &Target, own: Option<NodeId>) -> Result<(), FenceError> {
         let host = &target.person.host;
+        // A copy of a mounted volume lists the nodes of the original, whose daemons must not be killed.
         if !self.same_host.has_exited(host)? && same_disk::uses_another_disk(host.pid, &self.area, target.node, own) {
-            let reason = "the node's process is running on another disk, so this volume is a copy".to_owned();
-            return Err(FenceError::Unusable { method: "same host", reason });
+            let reason = "the node's process is running on another disk, so this volume is a copy";
+            return Err(unusable(SAME_HOST, reason));
         }
         let notes = Notes::of(host.pid);
         self.same_host.clone().fence(target)?;
@@ -228,8 +247,9 @@ impl HostFencer {
 
     /// Runs one fencing method against `target`, and returns whether it confirmed the fencing.
     async fn run_method(self: Arc<Self>, member: &FencingMember, method: FenceMethodKind, target: Target) -> bool {
-        let victim = format!("{} ({})", target.person.name, target.node);
-        let (node, name) = (target.node, target.person.name.clone());
+        let node = target.node;
+        let name = target.person.name.clone();
+        let victim = format!("{name} ({node})");
         let started = Instant::now();
         let result = match method {
             FenceMethodKind::Reservation => self.reserver.fence(target).await,
@@ -257,9 +277,9 @@ impl HostFencer {
                 if is_fault_of_method && member.is_unfenced(node) {
                     self.failed_attempts.note_failure(method, node, &name, &error);
                 }
-                // An agent's output differs in each attempt; the text before it does not.
-                let kind = error.split_once("): ").map_or(error.as_str(), |(kind, _)| kind);
-                if self.failures.lock().insert(format!("{victim} {method} {kind}")) {
+                let reason = without_agent_output(&error);
+                let is_new = self.failures.lock().insert(format!("{victim} {method} {reason}"));
+                if is_new {
                     tracing::warn!(node = %victim, method = %method, %error, "fencing failed; see lunfs status");
                 }
             }
