@@ -15,6 +15,16 @@
 //! | --- | --- | --- | --- |
 //! | records of a bucket | its directory node changes | the new directory node | the masters |
 //! | locks on a resource | its master is *lost*: it failed, left or is leaving | the directory node | the holders |
+//!
+//! A resource can be in these intermediate states when an epoch begins:
+//! * *tentative*: this node has reported its locks to a new master, which has not committed them.
+//! * *rebuilding*: this node is that new master, and still waits for reports.
+//! * *offered*: this node has offered the mastership to a peer, and has no reply (`migration.rs`).
+//! * *unregistered*: this node masters it, and the directory node may not know that. `Lockspace::unregistered` has all
+//!   such names. `Resource::unregistered` is set only if this node created the resource; the others have migrated here.
+//!
+//! A lookup whose name ends in `_if_present` expects that the entry may have been freed. The other lookups by index
+//! report a missing entry as an internal error (`invariant.rs`), so the early return after them is not silent.
 
 use std::collections::BTreeSet;
 
@@ -26,6 +36,17 @@ use crate::table::{ArenaIndex, Master};
 use crate::value::LockValueBlock;
 use crate::wire::Message;
 
+/// The term of a mastership that the directory node learns from a report, and so has not numbered itself.
+const REPORTED_TERM: u32 = 0;
+
+/// A granted lock of this node, as it is reported to a new master.
+pub(crate) struct HeldLock {
+    id: LockId,
+    /// The sequence number of its last completed request.
+    op: u32,
+    mode: Mode,
+}
+
 impl Lockspace {
     /// Enters a new epoch: drops the state of lost nodes, reassigns the buckets and starts the first barrier.
     pub(crate) fn enter_epoch(&mut self, record: &EpochRecord) -> Result<(), Misuse> {
@@ -33,6 +54,7 @@ impl Lockspace {
         if matches!(self.phase, Phase::Evicted | Phase::Suspended) {
             return Err(Misuse::Outside);
         }
+        // Masters and lock owners are recorded by slot, so no two members may share one.
         if record.epoch <= self.epoch || slots.len() != record.members.len() {
             return Err(Misuse::Epoch);
         }
@@ -109,14 +131,17 @@ impl Lockspace {
     fn resend_requests(&mut self) {
         for index in self.table.resource_indexes() {
             let Some(resource) = self.table.resource_if_present(index) else { continue };
-            let lost = resource.master == Master::Lost;
+            let is_master_lost = resource.master == Master::Lost;
             if resource.master == Master::Here {
                 continue;
             }
             for lock in self.own_requests(index) {
                 // Resending one request can make this node the master, which may refuse the others.
                 let Some(entry) = self.table.lock_mut_if_present(lock) else { continue };
-                entry.queued &= !lost;
+                if is_master_lost {
+                    // The master's queue is lost with it.
+                    entry.queued = false;
+                }
                 if entry.held.is_none() && !entry.queued && !mutant!(NotAskedAgain) {
                     self.send_request(lock);
                 }
@@ -144,8 +169,9 @@ impl Lockspace {
         self.directory.drop_moved_buckets(self.me);
         let tentative: BTreeSet<ArenaIndex> = std::mem::take(&mut self.tentative).into_iter().collect();
         for index in self.table.resource_indexes() {
-            let offered = self.withdraw_offer(index);
+            let was_offered = self.withdraw_offer(index);
             let Some(resource) = self.table.resource_mut_if_present(index) else { continue };
+            // The new master has not committed the last report, and so has discarded it.
             if resource.tentative && tentative.contains(&index) {
                 resource.master = Master::Lost;
                 resource.tentative = false;
@@ -155,10 +181,11 @@ impl Lockspace {
             }
             match self.table.resource(index).map_or(Master::Unknown, |resource| resource.master) {
                 Master::Lost => self.report_locks(index),
-                Master::Here => self.report_master(index, offered),
+                Master::Here => self.report_master(index, was_offered),
                 Master::Unknown | Master::Member(_) => (),
             }
-            if offered {
+            // A master withholds its grants while an offer is open.
+            if was_offered {
                 self.resume_granting(index);
             }
             // This node may have no lock of its own on a resource that it has just resigned.
@@ -166,6 +193,7 @@ impl Lockspace {
         }
         self.report_values();
         self.send_all(&Message::Reported);
+        // Pending requests follow the reports, so that the new master already knows the locks that they convert.
         for index in self.tentative.clone() {
             for lock in self.own_requests(index) {
                 self.send_request(lock);
@@ -178,6 +206,7 @@ impl Lockspace {
     fn abandon_rebuild(&mut self, index: ArenaIndex) {
         let Some(resource) = self.table.resource_mut_if_present(index) else { return };
         if !resource.rebuilding {
+            // The resource was freed, and another one has its index.
             return;
         }
         resource.rebuilding = false;
@@ -191,17 +220,18 @@ impl Lockspace {
         self.free_if_unused(index);
     }
 
-    /// Reports to the directory node that this node masters the resource, unless that is on record there. `always`:
-    /// report it regardless, because the directory node may have recorded another master, which has failed.
-    fn report_master(&mut self, index: ArenaIndex, always: bool) {
+    /// Reports to the directory node that this node masters the resource, unless that is certain to be on record there.
+    fn report_master(&mut self, index: ArenaIndex, was_offered: bool) {
         let Some(resource) = self.table.resource_mut(index) else { return };
         let name = resource.name;
-        // The resource migrated here, and the old master may have failed before it informed the directory node.
-        let always = always || !resource.unregistered && self.unregistered.contains_key(&name);
-        if !always && !self.directory.needs_report(name) {
+        let has_migrated_here = !resource.unregistered && self.unregistered.contains_key(&name);
+        // After an offer, the directory node may have recorded another master, which has failed. After a migration, the
+        // old master may have failed before it informed the directory node.
+        let may_be_misrecorded = was_offered || has_migrated_here;
+        if !may_be_misrecorded && !self.directory.needs_report(name) {
             return;
         }
-        resource.term = 0;
+        resource.term = REPORTED_TERM;
         if let Some(is_reported) = self.unregistered.get_mut(&name) {
             *is_reported = true;
         }
@@ -219,7 +249,7 @@ impl Lockspace {
         let Some(directory_node) = self.directory.assigned_node(name) else { return };
         let own_locks = self.prepare_own_locks(index);
         let holds = !own_locks.is_empty();
-        for (lock, op, mode) in own_locks {
+        for HeldLock { id: lock, op, mode } in own_locks {
             if directory_node == self.me || mutant!(LockNotReported) {
                 break;
             }
@@ -236,7 +266,7 @@ impl Lockspace {
             }
         } else if directory_node == self.me {
             self.start_rebuild(index);
-            self.become_master(index, 0);
+            self.become_master(index, REPORTED_TERM);
         } else {
             resource.master = Master::Member(directory_node.slot);
             resource.tentative = true;
@@ -246,7 +276,7 @@ impl Lockspace {
 
     /// Resets this node's locks on a resource whose master is lost. Returns the granted ones, as they are to be
     /// reported to the next master.
-    pub(crate) fn prepare_own_locks(&mut self, index: ArenaIndex) -> Vec<(LockId, u32, Mode)> {
+    pub(crate) fn prepare_own_locks(&mut self, index: ArenaIndex) -> Vec<HeldLock> {
         let me = self.me.slot;
         let own_locks: Vec<ArenaIndex> =
             self.table.locks_of(index).filter(|(_, lock)| lock.owner == me).map(|(lock, _)| lock).collect();
@@ -259,7 +289,9 @@ impl Lockspace {
             lock.held = lock.held.map(|held| lock.wanted.map_or(held, |wanted| held.meet(wanted)));
             // A pending request is resent after the reports, so the report carries the sequence number before it.
             let op = if lock.wanted.is_some() { lock.op.wrapping_sub(1) } else { lock.op };
-            holding.extend(lock.held.map(|mode| (lock.id, op, mode)));
+            if let Some(mode) = lock.held {
+                holding.push(HeldLock { id: lock.id, op, mode });
+            }
         }
         holding
     }
@@ -270,7 +302,10 @@ impl Lockspace {
         let is_current = self.table.locks_of(index).filter_map(|(_, lock)| lock.held).any(has_current_value);
         let Some(resource) = self.table.resource_mut(index) else { return };
         resource.rebuilding = true;
-        resource.value = resource.value.take().filter(|_| holds);
+        if !holds {
+            // No lock of this node covers its cached LVB.
+            resource.value = None;
+        }
         resource.value_is_current = is_current;
         self.rebuilding.push(index);
     }
@@ -292,19 +327,25 @@ impl Lockspace {
                 .lock(index)
                 .is_some_and(|lock| lock.held.is_none() && Some(lock.resource) == self.table.find(name))
         };
-        if self.directory.node_of(bucket_of(name)) != Some(self.me) || requested.is_some_and(|index| !is_request(index))
-        {
+        // Only the directory node becomes the new master, and any other use of the lock's ID is a protocol violation.
+        let is_directory_node = self.directory.node_of(bucket_of(name)) == Some(self.me);
+        if !is_directory_node || requested.is_some_and(|index| !is_request(index)) {
             return self.fault(from, Fault::Lock("a report"));
         }
         let Some(index) = self.table.find_or_insert(name) else { return };
         let first = self.table.resource(index).is_some_and(|resource| !resource.rebuilding);
         if first {
+            // The peer reports that the master is lost, but this node has been the master all along.
             if self.masters(index) {
                 return self.fault(from, Fault::Lock("a report"));
             }
             self.start_rebuild(index);
         }
-        let Some(new) = requested.or_else(|| self.table.add_lock(index, from.slot, lock)) else { return };
+        let new = match requested {
+            Some(pending) => Some(pending),
+            None => self.table.add_lock(index, from.slot, lock),
+        };
+        let Some(new) = new else { return };
         if let Some(new) = self.table.lock_mut(new) {
             new.op = op;
             new.held = Some(mode);
@@ -312,6 +353,7 @@ impl Lockspace {
         }
         let Some(resource) = self.table.resource_mut(index) else { return };
         let sequence = |value: Option<&LockValueBlock>| value.map_or(0, |value| value.sequence);
+        // A copy that is known to be current prevails. Until one arrives, the newest copy is the best available.
         if has_current_value(mode) {
             resource.value_is_current = true;
             resource.value = value.map(Box::new);
@@ -320,7 +362,7 @@ impl Lockspace {
         }
         // Only after the lock has been added, because a resource without locks is freed.
         if first {
-            self.become_master(index, 0);
+            self.become_master(index, REPORTED_TERM);
         }
     }
 
@@ -366,6 +408,7 @@ impl Lockspace {
     fn rebuilt(&mut self, index: ArenaIndex) {
         let excludes_writers = self.table.locks_of(index).filter_map(|(_, lock)| lock.held).any(Mode::excludes_writers);
         let held = || self.table.locks_of(index).filter_map(|(_, lock)| lock.held);
+        // A victim can only have held a mode that is compatible with every surviving lock.
         let possible = Mode::ALL.into_iter().filter(|mode| held().all(|held| held.compatible(*mode)));
         let ceiling = possible.fold(Mode::Null, Mode::join);
         // A grant to this node may have arrived after the first report.
@@ -376,6 +419,7 @@ impl Lockspace {
         let unscanned = self.victims.any_unscanned();
         let Some(resource) = self.table.resource_mut_if_present(index) else { return };
         if !resource.rebuilding {
+            // The resource was freed, and another one has its index.
             return;
         }
         resource.rebuilding = false;
@@ -386,6 +430,7 @@ impl Lockspace {
             self.victims.blocked.push(index);
         }
         resource.value_is_current |= is_current;
+        // A node without a lock on the resource may have reported a current LVB (`lvb/values.rs`).
         let reported = self.values.take_reported(resource.name);
         let sequence = resource.value.as_ref().map_or(0, |value| value.sequence);
         if let Some(reported) = reported.filter(|reported| !resource.value_is_current || reported.sequence > sequence) {
@@ -394,19 +439,22 @@ impl Lockspace {
             && !mutant!(VictimValueTrusted)
             && let Some(value) = &mut resource.value
         {
+            // A victim may have changed the LVB since this copy was made.
             value.valid = false;
         }
     }
 
     /// Handles `Complete`: the peer has received all reports and has committed them.
     pub(crate) fn on_complete(&mut self, from: NodeId, late: bool) {
-        let is_unconfirmed = |resource: &crate::table::Resource| resource.master != Master::Member(from.slot);
-        let table = &mut self.table;
-        self.tentative.retain(|index| {
-            let Some(resource) = table.resource_mut_if_present(*index) else { return false };
-            resource.tentative &= is_unconfirmed(resource);
-            resource.tentative
-        });
+        for index in std::mem::take(&mut self.tentative) {
+            let Some(resource) = self.table.resource_mut_if_present(index) else { continue };
+            if resource.master == Master::Member(from.slot) {
+                resource.tentative = false;
+            }
+            if resource.tentative {
+                self.tentative.push(index);
+            }
+        }
         self.values.drop_reported_to(from.slot);
         // If the message is from an earlier epoch, the peer's buckets of that epoch are not known, so they are reported
         // again.
@@ -418,10 +466,12 @@ impl Lockspace {
 
     /// Confirms the pending registrations that this node has included in its report to `directory_node`.
     fn confirm_reported(&mut self, directory_node: NodeId) {
-        let known = |(name, is_reported): (&ResourceName, &bool)| {
-            (*is_reported && self.directory.node_of(bucket_of(*name)) == Some(directory_node)).then_some(*name)
-        };
-        let known: Vec<ResourceName> = self.unregistered.iter().filter_map(known).collect();
+        let mut known = Vec::new();
+        for (name, is_reported) in &self.unregistered {
+            if *is_reported && self.directory.node_of(bucket_of(*name)) == Some(directory_node) {
+                known.push(*name);
+            }
+        }
         for name in known {
             self.confirm_registered(name);
         }
