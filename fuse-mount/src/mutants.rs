@@ -1,4 +1,22 @@
 //! The mutants of this crate: deliberate faults that its tests must detect. Not a stable interface.
+//!
+//! Each mutant removes the guard against one race with the kernel. The header of each module below, in `coherence`,
+//! describes its race in full.
+//!
+//! | Term | Race | Module |
+//! | --- | --- | --- |
+//! | Directory barrier | A demotion cannot invalidate dentries, so the next request checks them | `dentries/barrier` |
+//! | Forced lookup | A local call holds the directory lock that the barrier needs | `dentries/forced` |
+//! | Applier | A reply that the kernel applies late undoes a forced lookup | `dentries/appliers` |
+//! | Old name | A peer renames a file between the kernel's two lookups for a rename | `dentries/renames` |
+//! | Attribute barrier | The kernel acts on a size, mode or owner that a peer has changed | `attributes/barrier` |
+//! | Probe | A READ contradicts `i_size`, until the daemon's statx(2) refreshes that | `attributes/reads` |
+//! | Refresh | A thread that applies a new size zeroes what a peer has appended since | `attributes/growth` |
+//! | Refill | A READ puts old data into a page between a write's copy and its WRITE | `pages/write_through` |
+//! | Exposed page | The kernel zeroes a peer's append, because it is beyond `i_size` | `pages/zeroing` |
+//! | Settled zeroing | The kernel zeroes a write's page, unless the inode lock rules that out | `pages/zeroed_writes` |
+//! | Destination | An invalidation drops the mapped pages into which a direct read is reading | `pages/destination` |
+//! | Freeze barrier | A write waits for the thaw with a page locked that an invalidation needs | `pages/freeze` |
 
 mutant::declare! {
     /// Each omits one step of cache coherence.
@@ -13,13 +31,13 @@ mutant::declare! {
         TrustNegativeDentries,
         /// The barrier does not check dentries whose inode's glock was demoted to unlocked.
         TrustPositiveDentries,
-        /// A rename does not move the record of its dentry.
+        /// A rename does not move the record of its dentry, so the barrier does not check the new name.
         LoseRenamedRecord,
         /// The readdir cache is used again after a change.
         KeepReaddirCache,
         /// A direct write leaves its range in the page cache.
         KeepOverwrittenPages,
-        /// A write-through does not record its pages as cached.
+        /// A write-through does not record its pages as cached, so a demotion does not invalidate them.
         LoseWrittenPages,
         /// A write-through waits at the freeze barrier although its file has cached pages.
         WriteAtFreezeBarrier,
@@ -27,7 +45,7 @@ mutant::declare! {
         CacheLockedPage,
         /// An invalidation that READs keep blocking sends its next notification at once.
         InvalidateWithoutPause,
-        /// A write-through leaves refilled pages in the page cache.
+        /// A write-through leaves refilled pages in the page cache, although they have the data from before it.
         KeepRefilledPages,
         /// A reply gets a timeout although the glock was demoted to unlocked after it was read.
         IgnoreTickets,
@@ -59,7 +77,8 @@ mutant::declare! {
         SkipHeldWriteback,
         /// The writeback of a page whose write-through has not arrived yet is refused.
         RefuseEarlyWriteback,
-        /// A lookup returns a file that the thread holds under its name from before a peer's rename.
+        /// A lookup returns a file that the thread holds under its name from before a peer's rename. The kernel then
+        /// sees two links of one inode, and reports success for a rename that it has not sent.
         IgnoreOldName,
         /// As `IgnoreOldName`, after a failed revalidation of the new name.
         ForgetOldName,
@@ -103,7 +122,7 @@ mutant::declare! {
         ExposeAfterSlowProbe,
         /// A read fails if a local resize waits for it, after a peer has resized the file.
         FailReadBesideResize,
-        /// Such a read(2) gets zeroes instead of EOF.
+        /// A read(2) in the situation of `FailReadBesideResize` gets zeroes instead of EOF.
         ReadZeroesBesideResize,
         /// An invalidation waits for the pages of a READ that waits for a local resize.
         InvalidateWithdrawnPages,
