@@ -307,9 +307,9 @@ impl<'a> GuardianDriver<'a> {
             tracing::error!("cannot list all cached inodes; programs on this mount may see stale data");
             self.events.push_back(GuardianEvent::InDoubt);
         }
-        let (all, open) = listed_inodes(&self.ledger);
+        let listed = listed_inodes(&self.ledger);
         // A `single` mount keeps the pages of closed files without a check, and records no open files.
-        if self.is_single { (all.clone(), all) } else { (all, open) }
+        if self.is_single { (listed.all.clone(), listed.all) } else { (listed.all, listed.open) }
     }
 
     /// Takes over the reading of the connection from the old daemon.

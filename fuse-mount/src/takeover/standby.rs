@@ -26,14 +26,17 @@ use crate::kernel::{Errno, FuseNodeId};
 
 /// Larger than any request.
 const BUFFER_BYTES: u32 = 1 << 20;
-/// How often interrupted processes are checked for a fatal signal.
+/// How often interrupted processes are checked for a fatal signal, of which the kernel gives no further notice.
 const POLL: Duration = Duration::from_millis(50);
 /// An invalidation that makes no progress for this long is waiting for a deferred request.
 const STUCK_AFTER: Duration = Duration::from_millis(200);
+/// If no file has been invalidated for this long, the invalidation fails, and the guardian aborts the connection.
 const GIVE_UP_AFTER: Duration = Duration::from_secs(5);
 /// The position of the lock owner among the arguments of FLUSH.
 const FLUSH_OWNER: usize = 2;
+/// The number of threads that invalidate pages. With several, one blocked file does not hold up the others.
 const INVALIDATORS: usize = 8;
+/// The largest file offset. The kernel's offsets are signed.
 const END: u64 = i64::MAX.unsigned_abs();
 /// During a restart, mount(8), umount(8) and a [`Manager`] wait like other programs, but at most this long.
 const RESTART_MAX: Duration = Duration::from_secs(5);
@@ -64,12 +67,20 @@ pub struct StandbyState {
     /// they are dirty. An invalidation that skipped the pages of that READ would miss the stores that the READ
     /// overwrites, so the standby fails the READ instead of deferring it.
     rereading: Mutex<HashSet<FuseNodeId>>,
+    /// The volume has been unmounted, or its connection aborted.
     is_disconnected: AtomicBool,
-    /// Requests fail instead of waiting.
+    /// No daemon has come in time, so requests fail instead of waiting.
     is_failing: AtomicBool,
-    /// The requests of mount(8), umount(8) and managers, each with its error, and the time at which they fail.
-    administrative: Mutex<Vec<(RequestSlot, Errno)>>,
+    /// The requests of mount(8), umount(8) and managers. They wait only until `administrative_deadline`.
+    administrative: Mutex<Vec<AdministrativeRequest>>,
     administrative_deadline: Instant,
+}
+
+#[derive(Debug)]
+struct AdministrativeRequest {
+    slot: RequestSlot,
+    /// The error with which it fails at the deadline.
+    errno: Errno,
 }
 
 impl ConnectionStandby {
@@ -91,8 +102,10 @@ impl ConnectionStandby {
                 rustix::event::poll(&mut [], POLL.try_into().ok().as_ref()).ok();
             }
         });
+        // On an error, dropping the standby stops the thread that reads.
         let standby = Self { shared, threads };
-        polling.map(|()| standby)
+        polling?;
+        Ok(standby)
     }
 
     /// Whether the volume has been unmounted, or its connection aborted.
@@ -107,7 +120,7 @@ impl ConnectionStandby {
 
     /// Invalidates the pages of all open files, and discards those that are dirty. Returns whether that has succeeded.
     pub(crate) fn invalidate_pages(&self) -> bool {
-        let mut remaining = listed_inodes(&self.shared.ledger).1;
+        let mut remaining = listed_inodes(&self.shared.ledger).open;
         let mut progressed = Instant::now();
         while !remaining.is_empty() {
             let (done, finished) = mpsc::channel();
@@ -129,10 +142,16 @@ impl ConnectionStandby {
             // A thread that reaches the locked page of a new READ stays blocked. The next round skips that page.
             let is_blocked = loop {
                 match finished.recv_timeout(POLL) {
-                    Ok(node) => (_, progressed) = (invalidated.insert(node), Instant::now()),
-                    Err(error) => break error == RecvTimeoutError::Timeout,
+                    Ok(node) => {
+                        invalidated.insert(node);
+                        progressed = Instant::now();
+                    }
+                    Err(RecvTimeoutError::Timeout) => break true,
+                    // All threads of this round have ended.
+                    Err(RecvTimeoutError::Disconnected) => break false,
                 }
             };
+            // The next round takes over the files that no thread has begun.
             queue.lock().clear();
             remaining.retain(|node| !invalidated.contains(node));
             if progressed.elapsed() > GIVE_UP_AFTER {
@@ -207,9 +226,15 @@ impl StandbyState {
     /// Fails each request that has repeatedly ended a daemon (`suspects.rs`). Call this once for each daemon that did
     /// not exit for a restart. `has_failed`: it has crashed, hung, withdrawn or been evicted.
     pub fn fail_fatal_requests(&self, has_failed: bool) {
-        let is_fatal =
-            |slot: &mut RequestSlot| !slot.has(state::DEFERRED) && suspects::record_unfinished(*slot, has_failed);
-        let fatal: Vec<RequestSlot> = self.waiting.lock().extract_if(.., is_fatal).collect();
+        let mut fatal = Vec::new();
+        {
+            let mut waiting = self.waiting.lock();
+            for slot in std::mem::take(&mut *waiting) {
+                // No daemon has begun a deferred request, so it cannot have ended one.
+                let is_fatal = !slot.has(state::DEFERRED) && suspects::record_unfinished(slot, has_failed);
+                if is_fatal { fatal.push(slot) } else { waiting.push(slot) }
+            }
+        }
         for slot in fatal {
             let request = slot.opcode().name();
             let inode = slot.node().0;
@@ -227,7 +252,7 @@ impl StandbyState {
     /// attributes instead. The kernel may use the applied entries until `expiry`, which the ledger records for the next
     /// daemon.
     pub fn unblock_readdirplus(&self, expiry: Duration) {
-        let open = listed_inodes(&self.ledger).1;
+        let open = listed_inodes(&self.ledger).open;
         let blocks =
             |slot: &mut RequestSlot| slot.opcode() == Opcode::LOOKUP && open.binary_search(&slot.node()).is_ok();
         let failed: Vec<RequestSlot> = self.waiting.lock().extract_if(.., blocks).collect();
@@ -266,32 +291,40 @@ impl StandbyState {
             match self.channel.receive_into(&mut buffer, slot.memory()) {
                 Ok(Received::Request(_)) => self.receive(slot, &buffer),
                 Ok(Received::Nothing) => self.ledger.finish(slot),
-                Ok(Received::End) | Err(_) => return self.is_disconnected.store(true, Ordering::SeqCst),
+                Ok(Received::End) | Err(_) => {
+                    self.is_disconnected.store(true, Ordering::SeqCst);
+                    return;
+                }
             }
         }
     }
 
+    /// Decides a request by its kind. One that its kind does not decide goes to [`Self::wait_for_daemon`].
     fn hold(&self, slot: RequestSlot) {
-        // /proc/PID/exe may block while the process closes files in exec(2).
-        let is_inspected = !matches!(slot.opcode(), Opcode::FLUSH | Opcode::WRITE) && !slot.locks_pages();
+        // The next daemon may grant this lock, and then needs the next FLUSH of each owner to release it.
         if matches!(slot.opcode(), Opcode::SETLK | Opcode::SETLKW) {
             self.locked.lock().insert(slot.node(), HashSet::new());
         }
         match slot.opcode() {
+            // No process waits for these. They stay in the ledger for the next daemon.
             Opcode::FORGET | Opcode::BATCH_FORGET => {}
             Opcode::NOTIFY_REPLY => self.ledger.finish(slot),
             Opcode::INTERRUPT => {
                 self.ledger.interrupt(slot.argument(0));
                 self.ledger.finish(slot);
             }
+            // The unmount waits for this reply.
             Opcode::DESTROY => {
                 self.is_disconnected.store(true, Ordering::SeqCst);
                 self.reply_early(slot);
             }
+            // The kernel ignores the result of these.
             Opcode::RELEASE | Opcode::RELEASEDIR => self.reply_early(slot),
             // Otherwise every exec(2) or exit(2) with a descriptor of the mount would wait.
-            Opcode::FLUSH if !self.is_restart && self.may_release_locks(slot) => self.reply_early(slot),
-            Opcode::FLUSH if !self.is_restart => self.reply(slot, 0),
+            Opcode::FLUSH if !self.is_restart => {
+                let may_release_locks = self.note_flush(slot);
+                if may_release_locks { self.reply_early(slot) } else { self.reply(slot, 0) }
+            }
             // There is nothing left to write, and sync(2) would otherwise block on the whole host.
             Opcode::SYNCFS if !self.is_restart => {
                 self.reply(slot, if self.has_lost_changes() { Errno::IO.0 } else { 0 })
@@ -302,26 +335,31 @@ impl StandbyState {
             Opcode::WRITE if slot.locks_pages() && self.has_old_pages.load(Ordering::SeqCst) => {
                 self.fail(slot, slot.error(), "old pages are still cached");
             }
+            // See `rereading`.
             Opcode::READ if slot.locks_pages() && self.may_hide_stores(slot.node()) => {
                 self.fail(slot, Errno::INTR, "it would overwrite stores to a mapping")
             }
-            _ if is_inspected && is_lunfs(slot.pid()) => self.fail(slot, Errno::NOTCONN, "lunfs itself must not wait"),
-            _ if is_inspected && is_mount_command(slot.pid()) => {
-                self.administrative.lock().push((slot, Errno::NOTCONN))
-            }
-            opcode if is_inspected && Manager::of(opcode.name(), slot.pid()).is_some() => {
-                self.administrative.lock().push((slot, Errno(libc::ETIMEDOUT)));
-            }
-            opcode => {
-                tracing::debug!(
-                    request = opcode.name(),
-                    inode = slot.node().0,
-                    pid = slot.pid(),
-                    reason = "no daemon",
-                    "request deferred"
-                );
-                self.waiting.lock().push(slot);
-            }
+            _ => self.wait_for_daemon(slot),
+        }
+    }
+
+    /// Lets a request wait for the next daemon, for as long as its program may wait.
+    fn wait_for_daemon(&self, slot: RequestSlot) {
+        let opcode = slot.opcode();
+        let pid = slot.pid();
+        // /proc/PID/exe may block while the process closes files in exec(2).
+        let may_inspect = !matches!(opcode, Opcode::FLUSH | Opcode::WRITE) && !slot.locks_pages();
+        if may_inspect && is_lunfs(pid) {
+            // This may be the next daemon, which would wait for itself.
+            self.fail(slot, Errno::NOTCONN, "lunfs itself must not wait");
+        } else if may_inspect && is_mount_command(pid) {
+            self.administrative.lock().push(AdministrativeRequest { slot, errno: Errno::NOTCONN });
+        } else if may_inspect && Manager::of(opcode.name(), pid).is_some() {
+            self.administrative.lock().push(AdministrativeRequest { slot, errno: Errno(libc::ETIMEDOUT) });
+        } else {
+            let inode = slot.node().0;
+            tracing::debug!(request = opcode.name(), inode, pid, reason = "no daemon", "request deferred");
+            self.waiting.lock().push(slot);
         }
     }
 
@@ -329,9 +367,12 @@ impl StandbyState {
         self.has_old_pages.load(Ordering::SeqCst) && self.rereading.lock().contains(&node)
     }
 
-    /// Whether the next daemon needs this FLUSH. It needs only the first of a series by the same lock owner.
-    fn may_release_locks(&self, flush: RequestSlot) -> bool {
-        self.locked.lock().get_mut(&flush.node()).is_some_and(|owners| owners.insert(flush.argument(FLUSH_OWNER)))
+    /// Records a FLUSH, and returns whether the next daemon needs it to release file locks. It needs only the first of
+    /// a series by the same lock owner.
+    fn note_flush(&self, flush: RequestSlot) -> bool {
+        let mut locked = self.locked.lock();
+        let Some(owners) = locked.get_mut(&flush.node()) else { return false };
+        owners.insert(flush.argument(FLUSH_OWNER))
     }
 
     fn send(&self, slot: RequestSlot, errno: i32) {
@@ -365,15 +406,18 @@ impl StandbyState {
 
     fn fail(&self, slot: RequestSlot, errno: Errno, reason: &str) {
         slot.trace_refusal(errno, reason);
-        if slot.opcode() == Opcode::WRITE && slot.locks_pages() {
+        let is_write_through = slot.opcode() == Opcode::WRITE && slot.locks_pages();
+        // This precedes the reply, because the READ may follow it at once.
+        if is_write_through {
             self.rereading.lock().insert(slot.node());
         }
         self.send(slot, slot.limit_error(errno.0));
-        if slot.opcode() == Opcode::WRITE && slot.locks_pages() {
+        // The cached pages may have data that the file does not.
+        if is_write_through {
             mark_unwritten(&self.ledger, slot.node());
         }
         // After a failed direct write the kernel truncates the file. The slot stays, so that the next daemon revokes
-        // the handle and prevents that.
+        // the handle and prevents that. That of a writeback stays as the record of a lost change.
         let is_direct = slot.io().flags.cast_signed() & libc::O_DIRECT != 0;
         if slot.opcode() == Opcode::WRITE && (is_direct || slot.is_writeback()) {
             slot.mark(state::FAILED, true)
@@ -391,7 +435,7 @@ impl StandbyState {
             _ => slot.has(state::INTERRUPTED) && (slot.pid() == 0 || is_killed(slot.pid())),
         };
         if Instant::now() >= self.administrative_deadline {
-            for (slot, errno) in std::mem::take(&mut *self.administrative.lock()) {
+            for AdministrativeRequest { slot, errno } in std::mem::take(&mut *self.administrative.lock()) {
                 self.fail(slot, errno, "its program manages the machine, and must not wait");
             }
         }
@@ -431,8 +475,12 @@ fn gaps(mut ranges: Vec<Range<u64>>) -> Vec<Range<u64>> {
     ranges.sort_unstable_by_key(|range| range.start);
     let mut gaps = Vec::new();
     let mut start = 0;
+    // The empty range at the end closes the last gap.
     for range in ranges.into_iter().chain(std::iter::once(END..END)) {
-        gaps.extend(Some(start..range.start.min(END)).filter(|gap| !gap.is_empty()));
+        let gap = start..range.start.min(END);
+        if !gap.is_empty() {
+            gaps.push(gap);
+        }
         start = start.max(range.end.min(END).next_multiple_of(page_bytes));
     }
     gaps

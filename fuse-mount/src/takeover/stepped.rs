@@ -35,7 +35,8 @@ impl SimulatedLedger {
 
     /// All inodes, and those with an open file.
     pub fn listed(&self) -> (Vec<FuseNodeId>, Vec<FuseNodeId>) {
-        listed_inodes(&self.0)
+        let listed = listed_inodes(&self.0);
+        (listed.all, listed.open)
     }
 
     pub fn forgotten(&self) -> HashSet<FuseNodeId> {

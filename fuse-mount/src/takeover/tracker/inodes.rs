@@ -145,14 +145,20 @@ fn may_be_open_unseen(ledger: &Ledger, inode: LedgerRecord) -> bool {
         && inode.get(ID) != FuseNodeId::ROOT.0
 }
 
-/// The node IDs in a ledger: those of all inodes that the kernel references, and in ascending order those with an open
-/// file.
-pub(crate) fn listed_inodes(ledger: &Ledger) -> (Vec<FuseNodeId>, Vec<FuseNodeId>) {
+/// The node IDs in a ledger.
+pub(crate) struct ListedInodes {
+    /// All inodes that the kernel references.
+    pub(crate) all: Vec<FuseNodeId>,
+    /// The inodes with an open file, in ascending order.
+    pub(crate) open: Vec<FuseNodeId>,
+}
+
+pub(crate) fn listed_inodes(ledger: &Ledger) -> ListedInodes {
     let mut open: BTreeSet<u64> = ledger.records(LedgerTable::Handles).iter().map(|record| record.get(NODE)).collect();
     let inodes = ledger.records(LedgerTable::Inodes);
     open.extend(inodes.iter().filter(|it| may_be_open_unseen(ledger, **it)).map(|it| it.get(ID)));
     let all = inodes.into_iter().filter(|it| it.get(LOOKUPS) > 0).map(|it| FuseNodeId(it.get(ID)));
-    (all.collect(), open.into_iter().map(FuseNodeId).collect())
+    ListedInodes { all: all.collect(), open: open.into_iter().map(FuseNodeId).collect() }
 }
 
 impl Ledger {

@@ -188,5 +188,5 @@ fn the_service_gets_back_exactly_the_references_that_it_has_taken() {
     assert_eq!(next.inherited(FILE, |handle| handle == READER).unwrap().handles, [READER]);
     assert!(!next.adopted(FILE, true) && next.inherited(FILE, |_| true).is_none());
     assert_eq!((next.forget(FILE, 1), next.forget(FILE, 2)), (0, 2));
-    assert_eq!(listed_inodes(&next.ledger).0, [FuseNodeId::ROOT]);
+    assert_eq!(listed_inodes(&next.ledger).all, [FuseNodeId::ROOT]);
 }

@@ -20,7 +20,7 @@ impl Ledger {
 
     /// The kernel's inodes except the root, in two lists: directories and open files, and closed files.
     pub(crate) fn used_and_closed(&self) -> [Vec<FuseNodeId>; 2] {
-        let open = listed_inodes(self).1;
+        let open = listed_inodes(self).open;
         let inodes = self.records(LedgerTable::Inodes).into_iter();
         let is_used = |it: &LedgerRecord| {
             it.get(FLAGS) & IS_DIRECTORY != 0 || open.binary_search(&FuseNodeId(it.get(ID))).is_ok()

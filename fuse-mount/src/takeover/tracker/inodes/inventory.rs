@@ -51,6 +51,6 @@ mod tests {
         [7, 7, 8].into_iter().for_each(|node| inventory.count_lookup(FuseNodeId(node)));
         [7, 8, 9].into_iter().for_each(|node| inventory.forget(FuseNodeId(node), 1));
         inventory.count_lookup(FuseNodeId(10));
-        assert_eq!(super::super::listed_inodes(&inventory.ledger.inherited()).0, [1, 7, 10].map(FuseNodeId));
+        assert_eq!(super::super::listed_inodes(&inventory.ledger.inherited()).all, [1, 7, 10].map(FuseNodeId));
     }
 }
