@@ -11,22 +11,7 @@ use crate::scratch::Scratch;
 #[track_caller]
 #[must_use]
 pub fn in_a_copy_of_the_system(scratch: &Scratch, script: &str) -> Outcome {
-    let prelude = r#"
-        set -euxo pipefail
-        here=$1 lunfs=$2
-        mkdir -p "$here"/{sbin,local,mnt,prefix}
-        mount --make-rprivate /
-        for pair in /usr/sbin:sbin /usr/local:local; do
-            # A folder of links to everything that is there now, except an installed lunfs.
-            from=${pair%%:*} to=$here/${pair##*:}
-            mkdir "$to.below"; mount --bind "$from" "$to.below"
-            for file in "$to.below"/*; do ln -s "$file" "$to/$(basename "$file")"; done
-            rm -f "$to"/*lunfs
-            mount --bind "$to" "$from"
-        done
-        cd "$here"
-        trap 'umount -l "$here/mnt" 2>/dev/null || true' EXIT
-    "#;
+    let prelude = include_str!("installed/prelude.sh");
     assert!(
         std::fs::canonicalize("/sbin").is_ok_and(|sbin| sbin == std::path::Path::new("/usr/sbin")),
         "this test expects /sbin to be /usr/sbin, as Debian has it"

@@ -8,23 +8,7 @@ use lunfs_tests::volume::{LoopDevice, Volume, binary_named};
 use lunfs_tests::watchdog::Watchdog;
 
 /// Shell functions for the scenarios. The periodic commit is off, so only the call under test can save the data.
-const PRELUDE: &str = r#"
-cd "$1"; image=$2 device=$3 PATH=$4:$PATH:/usr/sbin:/sbin
-mount -t tmpfs -o mode=755 run /run
-: > log; mount --bind log /dev/kmsg
-trap 'echo "failed at line $LINENO: $BASH_COMMAND"; cat log' ERR; set -E
-node() { mkdir -p "$1"; ${launcher:-} mount.lunfs "$2" "$PWD/$1" -o "node=$1,addr=127.0.0.1,commit=3600"; }
-# The daemon takes the kernel for Linux 2.6.
-old_kernel_node() { launcher="setarch --uname-2.6" node "$@"; }
-daemon() { grep -o '"pid":[0-9]*' "/run/lunfs/$(mountpoint -d "$1").json" | cut -d: -f2; }
-eventually() { local end=$((SECONDS + 120)); until "$@" > /dev/null 2>&1; do test $SECONDS -lt $end; sleep 0.05; done; }
-replaced() { stat -f "$1" && test "$(daemon "$1")" != "$2" && test -S "/run/lunfs/$(mountpoint -d "$1").sock"; }
-crash() { local pid; pid=$(daemon "$1"); kill -KILL "$pid"; eventually replaced "$1" "$pid"; }
-fill() { mkdir "$1"; for n in $(seq 20); do echo "$n" > "$1/$n"; done; }
-intact() { for n in $(seq 20); do test "$(cat "$1/$n")" = "$n"; done; }
-listed_as() { test "$(findmnt -n -r -o FSTYPE,SOURCE "$PWD/$1")" = "$2 $3"; }
-free() { stat -f -c %a "$1"; }
-"#;
+const PRELUDE: &str = include_str!("durable_sync/prelude.sh");
 
 /// Runs `script` in mount and PID namespaces of its own, then checks the volume.
 fn scenario(name: &'static str, script: &str) {
@@ -111,27 +95,7 @@ fn lunfs_sync_is_durable_and_includes_dirty_mmap_pages() {
         println!("not run: shared mappings need Linux 5.14");
         return;
     }
-    scenario(
-        "lunfs-sync",
-        r#"
-        mkfifo ready
-        for start in node old_kernel_node; do
-            $start a "$device"
-            head -c 8M /dev/zero > a/mapped
-            python3 -c 'import mmap, os, signal
-pages = mmap.mmap(os.open("a/mapped", os.O_RDWR), 0); pages[:] = b"x" * len(pages)
-open("ready", "w").close(); signal.pause()' &
-            cat ready
-            fill a/$start
-            lunfs sync "$device"
-            crash a
-            kill $!
-            intact a/$start
-            test "$(tr -cd x < a/mapped | wc -c)" = $((8 << 20))
-            umount.lunfs a
-        done
-        "#,
-    );
+    scenario("lunfs-sync", include_str!("durable_sync/lunfs_sync.sh"));
 }
 
 #[test]
@@ -272,23 +236,5 @@ fn sync_of_the_whole_machine_includes_dirty_mmap_pages() {
         need::skip("needs a guest, because sync(2) would disturb other tests");
     }
     need::linux_at_least((6, 18), "SYNCFS");
-    scenario(
-        "sync-mapped",
-        r#"
-        node a "$device"
-        python3 -c 'import mmap, os, sys
-maps, daemon = [], int(sys.argv[1])
-for name in range(40):
-    file = os.open(f"a/{name}", os.O_RDWR | os.O_CREAT)
-    os.write(file, bytes(32768))
-    maps.append(mmap.mmap(file, 0))
-os.sync()
-for pages in maps:
-    pages[:] = b"x" * len(pages)
-os.sync()
-os.kill(daemon, 9)' "$(daemon a)"
-        test "$(cat a/* | tr -cd x | wc -c)" = $((40 * 32768))
-        umount.lunfs a
-        "#,
-    );
+    scenario("sync-mapped", include_str!("durable_sync/sync_mapped.sh"));
 }

@@ -173,22 +173,7 @@ fn the_shutdown_ioctl_withdraws_and_keeps_earlier_changes() {
 /// strace stops the umount helper after umount(2), until another FUSE mount has the device number of the volume.
 #[test]
 fn umount_reports_a_failed_daemon_although_another_mount_has_taken_its_device_number() {
-    const SCRIPT: &str = r#"
-        set -eu; helper=$1 dir=$2 others=$3
-        number=$(mountpoint -d "$dir" | cut -d: -f2); connection=/sys/fs/fuse/connections/$number
-        strace -f -o "$others.trace" -e trace=umount2 -e inject=umount2:signal=STOP "$helper" "$dir" & tracer=$!
-        until grep -qs 'stopped by SIGSTOP' "$others.trace"; do sleep 0.01; done
-        # The kernel assigns the lowest free number. A test that runs beside this one may hold it for a while.
-        until [ -e "$connection" ]; do
-            mkdir -p "$others"; other=$(mktemp -d -p "$others"); exec {fuse}<>/dev/fuse
-            mount -ic -t fuse -o "fd=$fuse,rootmode=40000,user_id=0,group_id=0" other "$other"; exec {fuse}>&-
-            taken=$(grep " $other " /proc/self/mountinfo | cut -d' ' -f3 | cut -d: -f2)
-            [ "$taken" -le "$number" ] || { umount -ic "$other"; sleep 0.05; }
-        done
-        kill -CONT "$(pgrep -P $tracer)"
-        status=0; wait $tracer || status=$?
-        cut -d' ' -f2 /proc/self/mounts | grep "^$others/" | xargs -r umount -ic
-        exit $status"#;
+    const SCRIPT: &str = include_str!("endings/reused_number.sh");
     need::root_and_fuse();
     need::tools(&["mount", "mountpoint", "pgrep", "python3", "strace", "umount"]);
     let _watchdog = Watchdog::minutes("a reused device number", 5);

@@ -18,22 +18,7 @@ use lunfs_tests::watchdog::Watchdog;
 
 /// Mounts one or two nodes under another machine ID, writes a file, and kills their daemons. The other nodes treat them
 /// as remote, and so cannot observe their exit.
-const FAR: &str = r#"
-set -e
-[ ! -e /etc/machine-id ] || mount --bind "$3" /etc/machine-id
-for name in far further; do
-    mkdir -p "$4/$name"
-    "$1" mount -o "node=$name,foreground" "$2" "$4/$name" &
-    until mountpoint -q "$4/$name"; do kill -0 $!; sleep 0.05; done
-    # One is enough unless two are asked for.
-    [ "$6" = 2 ] || break
-done
-echo "$5" > "$4/far/far"
-sync "$4/far/far" "$4/far"
-# Who is stopped does not see that the other one dies.
-kill -STOP $(jobs -p)
-kill -KILL $(jobs -p)
-"#;
+const FAR: &str = include_str!("dead_nodes/far.sh");
 
 fn fail_remote_nodes(scratch: &Scratch, volume: &Volume, text: &str, nodes: &str) {
     let (id, dir) = (scratch.path("machine-id"), scratch.path("far"));
@@ -138,32 +123,7 @@ fn a_node_terminated_while_mounting_leaves_cleanly() {
 
 /// Mounts the volume under another machine ID, and stops daemon and guardian until the file `$6` exists. It then reads
 /// until it sees the new content, and fails if it sees the old one.
-const FAR_RETURNS: &str = r#"
-set -e
-[ ! -e /etc/machine-id ] || mount --bind "$3" /etc/machine-id
-"$1" mount -o node=far "$2" "$4"
-echo before > "$4/far"
-sync "$4/far" "$4"
-# Who has it open: a process that ends while the daemon is stopped would wait for it.
-exec 5< "$4/far"
-sleep 1000 <&5 5<&- &
-user=$!
-exec 5<&-
-mapfile -t daemons < <(pgrep -f -- "node=far $2 $4 --detached")
-[ ${#daemons[@]} = 2 ]
-kill -STOP "${daemons[@]}"
-touch "$5"
-until [ -e "$6" ]; do sleep 0.05; done
-kill -CONT "${daemons[@]}"
-until [ "$text" = after ]; do
-    [ "$text" != before ] || { echo "a stale answer"; exit 1; }
-    text=$(cat "$4/far" 2>/dev/null || true)
-done
-[ "$(cat "/proc/$user/fd/0")" = after ] || { echo "the open file has not survived"; exit 1; }
-kill "$user"
-echo again > "$4/again"
-"$1" umount "$4"
-"#;
+const FAR_RETURNS: &str = include_str!("dead_nodes/far_returns.sh");
 
 /// An evicted node that is still running serves nothing from its earlier incarnation, and mounts the volume again
 /// automatically.

@@ -1,0 +1,18 @@
+# shellcheck shell=bash
+# Usage: reused_number.sh UMOUNT_HELPER MOUNTPOINT DIRECTORY_FOR_OTHER_MOUNTS
+
+set -eu; helper=$1 dir=$2 others=$3
+number=$(mountpoint -d "$dir" | cut -d: -f2); connection=/sys/fs/fuse/connections/$number
+strace -f -o "$others.trace" -e trace=umount2 -e inject=umount2:signal=STOP "$helper" "$dir" & tracer=$!
+until grep -qs 'stopped by SIGSTOP' "$others.trace"; do sleep 0.01; done
+# The kernel assigns the lowest free number. A test that runs beside this one may hold it for a while.
+until [ -e "$connection" ]; do
+    mkdir -p "$others"; other=$(mktemp -d -p "$others"); exec {fuse}<>/dev/fuse
+    mount -ic -t fuse -o "fd=$fuse,rootmode=40000,user_id=0,group_id=0" other "$other"; exec {fuse}>&-
+    taken=$(grep " $other " /proc/self/mountinfo | cut -d' ' -f3 | cut -d: -f2)
+    [ "$taken" -le "$number" ] || { umount -ic "$other"; sleep 0.05; }
+done
+kill -CONT "$(pgrep -P $tracer)"
+status=0; wait $tracer || status=$?
+cut -d' ' -f2 /proc/self/mounts | grep "^$others/" | xargs -r umount -ic
+exit $status
