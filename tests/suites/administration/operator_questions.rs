@@ -9,7 +9,8 @@ use lunfs_tests::scratch::Scratch;
 use lunfs_tests::watchdog::Watchdog;
 
 /// `node NAME [OPTIONS]` mounts the volume on the directory NAME. `says TEXT COMMAND...` requires TEXT in the output,
-/// `lacks` its absence, and `fails` also a failure of the command. `soon` repeats a command until it succeeds.
+/// and `fails` also a failure of the command. `lacks` requires that the command succeeds without printing TEXT. All
+/// three leave the output in `$said`. `soon` repeats a command until it succeeds.
 const PRELUDE: &str = include_str!("operator_questions/prelude.sh");
 
 /// Runs `script` in namespaces of its own, so that it sees no other test's mounts, and its daemons end with it.
@@ -21,6 +22,17 @@ fn isolated(name: &'static str, script: &str) {
     command.args(["--mount", "--net", "--pid", "--fork", "--mount-proc", "--kill-child", "bash", "-E", "-c"]);
     command.arg(format!("{PRELUDE}\n{script}")).arg("bash").arg(scratch.dir()).arg(need::lunfs());
     finish(command).ok();
+}
+
+#[test]
+fn lacks_fails_if_its_command_fails() {
+    isolated(
+        "ask-lacks",
+        r##"
+        lacks secret echo public
+        if lacks secret echo secret || lacks secret false || lacks '(' echo public; then false; fi
+        "##,
+    );
 }
 
 #[test]
@@ -36,7 +48,9 @@ fn no_process_of_a_mount_keeps_a_descriptor_of_its_caller() {
         node a services,metrics=127.0.0.1:9745 < input > output 2> errors 7> other
         soon test -e notified
         soon says running lunfs status a
-        lacks "$here/(input|output|errors|other)" find /proc/[0-9]*/fd -type l -printf '%l\n'
+        # find fails if a descriptor is closed meanwhile, so the volume shows that it has listed those of the daemon.
+        says "$here/volume.img" find /proc/[0-9]*/fd -type l -printf '%l\n'
+        lacks "$here/(input|output|errors|other)" echo "$said"
         lunfs umount a
         "##,
     );

@@ -13,7 +13,7 @@ says "ok +fstab" lunfs doctor
 for options in servces dead-after=30 lease=never single,services metrics_token=/none fence=agent:x,password=hidden; do
     line lunfs $options
     fails "PROBLEM +fstab" lunfs doctor
-    lacks hidden lunfs doctor
+    lacks hidden echo "${said:?}"
 done
 line gfs2 rw
 says "WARNING +fstab .*type gfs2" lunfs doctor volume.img
