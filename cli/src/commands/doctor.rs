@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use clap::Args;
-use fuse_mount::error::{MountError, one_line};
+use fuse_mount::error::one_line;
 use fuse_mount::mount::leftover;
 use fuse_mount::mount::options::Options;
 use inspect::doctor::{Finding, Verdict, examine_host, examine_with};
@@ -85,13 +85,7 @@ fn check_all(out: &mut Printer) -> anyhow::Result<bool> {
 /// Makes the checks of a mount that need only its options.
 fn judge_options(options: &str) -> Result<Option<String>, String> {
     let parsed = Options::parse(&[options], false).and_then(|parsed| parsed.check_single().map(|()| parsed));
-    let parsed = parsed.map_err(|error| match error {
-        // Without quotes, the password of a fence agent becomes an option of its own.
-        MountError::UnknownOption(option) => {
-            one_line(&MountError::UnknownOption(option.split('=').next().unwrap_or_default().to_owned()))
-        }
-        error => one_line(&error),
-    })?;
+    let parsed = parsed.map_err(|error| one_line(&error))?;
     companion::token_of(&parsed).map_err(|error| format!("{error:#}"))?;
     Ok(parsed.warning())
 }

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use anyhow::ensure;
 use clap::Args;
+use fuse_mount::mount::options::without_secrets;
 use mounts::client::{Daemon, ResolvedSpec};
 use mounts::fstab;
 use serde_json::Value;
@@ -105,7 +106,8 @@ fn daemon_details(spec: &Path) -> anyhow::Result<String> {
     let daemon = Daemon::of(spec)?.with_time_limit(SOURCE_MAX);
     let activity = serde_json::to_string(&daemon.activity()?)?;
     let nodes = serde_json::to_string(&daemon.nodes()?)?;
-    let settings = daemon.volume()?.settings.into_values().map(|option| without_secrets(&option));
+    let shown = |(name, option): (String, String)| if name == "fence" { without_secrets(&option) } else { option };
+    let settings = daemon.volume()?.settings.into_iter().map(shown);
     Ok(format!("{}\n{nodes}\n{activity}", settings.collect::<Vec<_>>().join(",")))
 }
 
@@ -122,15 +124,7 @@ fn mounts_and_fstab() -> String {
     let mounted = mounted.map(|it| format!("mounted: {} {} {}\n", it.source.display(), it.point.display(), it.options));
     let listed = fstab::lines().unwrap_or_default().into_iter();
     let listed = listed.map(|it| format!("fstab: {} {} {}\n", it.source, it.target, without_secrets(&it.options)));
-    mounted.chain(listed).collect()
-}
-
-/// Cuts a list of options at a fence agent, because the end of the agent's options is unknown unless they are quoted.
-/// Also removes a token that stands where the path of its file belongs.
-fn without_secrets(options: &str) -> String {
-    let options = options.split_once("agent:").map_or(options.to_owned(), |(start, _)| format!("{start}agent:..."));
-    let is_token = |option: &str| option.strip_prefix("metrics_token=").is_some_and(|value| !value.starts_with('/'));
-    options.split(',').map(|it| if is_token(it) { "metrics_token=..." } else { it }).collect::<Vec<_>>().join(",")
+    mounted.chain(listed).chain(fstab::check_line_ends().err()).collect()
 }
 
 /// Cuts a log message at the fields that may quote a service, its check or the event program.

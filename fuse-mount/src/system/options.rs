@@ -281,7 +281,7 @@ impl Options {
             ("port", Some(value)) => self.identity.port = parsed(option, value, "expected a port number")?,
             ("dead_after", Some(value)) => _ = dead_after(option, value)?,
             ("lease", Some(value)) => self.identity.lease = Some(lease(option, value)?),
-            ("fence", Some(value)) => self.identity.fencing.method = fence(option, value)?,
+            ("fence", Some(value)) => self.identity.fencing.method = fence(value)?,
             ("watchdog", Some(value)) => {
                 self.identity.fencing.watchdog =
                     Some(parsed(option, value, "expected a device, for example watchdog=/dev/watchdog")?)
@@ -370,7 +370,8 @@ impl Options {
         }
         match UNSUPPORTED.iter().find(|(known, _)| *known == option || *known == name) {
             Some((_, reason)) => Err(MountError::NotYet { option: option.to_owned(), reason }),
-            None => Err(MountError::UnknownOption(option.to_owned())),
+            // Without quotes, the password of a fence agent becomes an option of its own.
+            None => Err(MountError::UnknownOption(without_value(option))),
         }
     }
 
@@ -484,10 +485,36 @@ fn lease(option: &str, value: &str) -> Result<Lease, MountError> {
     })
 }
 
-fn fence(option: &str, value: &str) -> Result<Method, MountError> {
+fn fence(value: &str) -> Result<Method, MountError> {
     // The options of an agent may be secret.
-    let option = option.split_once(',').map_or_else(|| option.to_owned(), |(start, _)| format!("{start},..."));
+    let option = format!("fence={}", without_value(value.trim_start_matches('"')));
     value.parse().map_err(|expected| MountError::BadValue { option, expected })
+}
+
+/// The first word of `text` with the sign after it, such as `password=...`. A mistyped option can have any separator.
+fn without_value(text: &str) -> String {
+    let is_separator = |letter: char| !(letter.is_alphanumeric() || "_-.".contains(letter));
+    let start = text.split_inclusive(is_separator).next().unwrap_or_default();
+    if start == text { text.to_owned() } else { format!("{start}...") }
+}
+
+/// `list` up to its first option that names a fence agent or is invalid. Such an option can hold a password or a token,
+/// and so can those after it, because the end of an agent's options is unknown unless they are quoted correctly.
+#[doc(hidden)]
+#[must_use]
+pub fn without_secrets(list: &str) -> String {
+    let mut options = Options::default();
+    let mut shown = Vec::new();
+    for option in split(list) {
+        let is_valid = options.apply(option).is_ok();
+        let has_agent = matches!(options.identity.fencing.method, Method::Agent(_));
+        if has_agent || !is_valid {
+            shown.push(if has_agent { "fence=agent:...".to_owned() } else { without_value(option) });
+            break;
+        }
+        shown.push(option.to_owned());
+    }
+    shown.join(",")
 }
 
 fn transport(option: &str, value: &str) -> Result<Transport, MountError> {

@@ -175,11 +175,36 @@ fn lease_and_fence_are_parsed_and_validated() {
 fn unknown_options_are_refused_unless_sloppy() {
     for option in ["nonsense", "single=1", "commit", "ro=1", "uid=0"] {
         match parse(option) {
-            Err(MountError::UnknownOption(named)) => assert_eq!(named, option),
+            Err(MountError::UnknownOption(named)) => assert_eq!(named, option.replace(['0', '1'], "...")),
             other => panic!("{option}: {other:?}"),
         }
     }
     assert_eq!(Options::parse(&["nonsense,single"], true).unwrap().ignored, ["nonsense"]);
+}
+
+#[test]
+fn no_typing_error_shows_the_password_of_an_agent() {
+    for mistyped in [
+        r#"fence="agent=fence_pve,password=hunter2""#,
+        r#"fence="fence_pve,password=hunter2""#,
+        r#"fence="agent:fence_pve,password=hunter2"#,
+        r#"fence="agent:fence_pve;password=hunter2""#,
+        r#"fence="agent:fence_pve,password:hunter2""#,
+        r#"fence=Agent:fence_pve password=hunter2"#,
+        r#"fance="agent:fence_pve,password=hunter2""#,
+        r#""fence=agent:fence_pve,password=hunter2""#,
+        "fence='agent:fence_pve,password=hunter2'",
+        "fence=agent:fence_pve,password=hunter2",
+        "fence=agent:fence_pve,password=a,hunter2",
+        "password:hunter2",
+        "metrics_token=hunter2",
+    ] {
+        let list = format!("noatime,{mistyped}");
+        let shown = without_secrets(&list) + &parse(&list).unwrap_err().to_string();
+        assert!(shown.starts_with("noatime,") && !shown.contains("hunter2"), "{shown}");
+    }
+    assert_eq!(without_secrets(r#"ro,fence="agent:a,password=b",rw"#), "ro,fence=agent:...");
+    assert_eq!(without_secrets("_netdev,fence=lease,metrics_token=/a"), "_netdev,fence=lease,metrics_token=/a");
 }
 
 #[test]

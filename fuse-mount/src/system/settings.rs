@@ -7,7 +7,7 @@ use fs_core::fs::{DataOrder, NewOwner, Replay, Synchronous};
 use fs_core::quota;
 use rustix::mount::MountFlags;
 
-use super::options::Options;
+use super::options::{Options, without_secrets};
 use crate::kernel::Transport;
 
 /// Maps the name of each setting to the option that selects its value.
@@ -112,7 +112,7 @@ pub fn of(options: &Options) -> Settings {
 }
 
 /// The first option in `requested` that would change a setting: the requested option, and the current one if there is
-/// any.
+/// any. Both are for a message, so they lack the options of a fence agent.
 #[must_use]
 pub fn first_change(requested: &Options, current: &Settings) -> Option<(String, Option<String>)> {
     let wanted = of(requested);
@@ -121,8 +121,9 @@ pub fn first_change(requested: &Options, current: &Settings) -> Option<(String, 
         let current = current.get(*name);
         // mount(8) quotes a context for some of its calls and not for others.
         let unquoted = |option: Option<&String>| option.map(|option| option.replace('"', ""));
+        let shown = |option: &String| if *name == "fence" { without_secrets(option) } else { option.clone() };
         (unquoted(wanted) != unquoted(current))
-            .then(|| (wanted.map_or_else(|| (*name).to_owned(), String::clone), current.cloned()))
+            .then(|| (wanted.map_or_else(|| (*name).to_owned(), shown), current.map(shown)))
     })
 }
 

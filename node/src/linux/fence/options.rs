@@ -86,6 +86,10 @@ fn parse_agent(text: &str) -> Result<AgentFence, &'static str> {
     if program.is_empty() {
         return Err("expected a program name, for example agent:fence_virsh");
     }
+    // Messages and logs name the program, so it must not swallow a password.
+    if program.contains('=') {
+        return Err("expected a comma between the agent's program and its options");
+    }
     let mut agent =
         AgentFence { program: program.into(), options: Vec::new(), plugs: Vec::new(), timeout: AGENT_TIMEOUT };
     for option in options.split(',').filter(|option| !option.is_empty()) {

@@ -3,6 +3,7 @@
 
 set -eu
 echo "/dev/none /none lunfs metrics_token=hidden,fence=agent:fence_pve,password=hidden 0 0" > fstab
+echo '/dev/typo /typo lunfs fence="agent=fence_pve,password=hidden" 0 0' >> fstab
 node a services
 echo hidden > a/file
 fails hidden lunfs service add a app --env KEY=hidden -- sh -c 'echo hidden; exit 1'
