@@ -93,6 +93,26 @@ pub fn link_to(device: &Path) -> Option<PathBuf> {
     disks.find(|disk| disk.canonicalize().is_ok_and(|target| target == device))
 }
 
+/// Looks for a line of lunfs that a bare CR joins to another. libmount ends a line only at LF, so it skips such a line,
+/// and does so silently after a comment.
+///
+/// # Errors
+/// A message for the operator.
+#[doc(hidden)]
+pub fn check_line_ends() -> Result<(), String> {
+    // findmnt(8) and mount(8) obey the same variable.
+    let path = PathBuf::from(std::env::var_os("LIBMOUNT_FSTAB").unwrap_or_else(|| "/etc/fstab".into()));
+    let text = String::from_utf8_lossy(&std::fs::read(&path).unwrap_or_default()).into_owned();
+    match text.lines().position(|line| line.trim_end().contains('\r') && line.contains("lunfs")) {
+        Some(index) => Err(format!(
+            "{}: line {} has CR line ends, so mount and systemd skip the entries in it",
+            path.display(),
+            index + 1
+        )),
+        None => Ok(()),
+    }
+}
+
 /// The lines whose type is lunfs.
 ///
 /// # Errors

@@ -26,7 +26,8 @@ pub(super) fn run(directory: &Path) -> Result<()> {
     let program = std::env::current_exe()?;
     let shared = lines.iter().filter(|line| !line.is_single());
     let results: Vec<Result<()>> = shared.map(|line| add_line(directory, line, &program)).collect();
-    results.into_iter().collect()
+    results.into_iter().collect::<Result<()>>()?;
+    fstab::check_line_ends().map_err(anyhow::Error::msg)
 }
 
 fn add_line(directory: &Path, line: &Line, program: &Path) -> Result<()> {

@@ -25,7 +25,7 @@ const UNITS: [(&[&str], f64); 9] = [
     (&["y", "year", "years"], 31_557_600.0),
 ];
 
-/// Finds nothing if fstab does not list `device`.
+/// Finds nothing if fstab is readable and does not list `device`.
 pub(super) fn check(device: &Path, parser: OptionParser) -> Vec<Finding> {
     let Ok(lines) = fstab::all_lines() else { return vec![Finding::skipped(CHECK, "findmnt cannot be run.")] };
     // The source of any other line may be on a server that does not respond.
@@ -37,7 +37,13 @@ pub(super) fn check(device: &Path, parser: OptionParser) -> Vec<Finding> {
         Err(_) => false,
     };
     let lines = lines.iter().filter(may_be_volume).filter(names_device);
-    lines.flat_map(|line| check_line(line, fstab::has_generator(), parser)).collect()
+    lines.flat_map(|line| check_line(line, fstab::has_generator(), parser)).chain(check_line_ends()).collect()
+}
+
+pub(super) fn check_line_ends() -> Option<Finding> {
+    let detail = fstab::check_line_ends().err()?;
+    let remedy = "Convert the line ends to LF, and run: systemctl daemon-reload";
+    Some(Finding::problem(CHECK, format!("{}.", escape(detail.as_bytes())), remedy))
 }
 
 fn check_line(line: &Line, has_generator: bool, parser: OptionParser) -> Vec<Finding> {

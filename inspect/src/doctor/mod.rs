@@ -119,7 +119,7 @@ pub fn examine_with(path: &Path, daemon: Option<&Daemon>, parser: OptionParser) 
 #[doc(hidden)]
 #[must_use]
 pub fn examine_host() -> Vec<Finding> {
-    kernel::check(None).into_iter().chain(selinux::check(None)).collect()
+    fstab::check_line_ends().into_iter().chain(kernel::check(None)).chain(selinux::check(None)).collect()
 }
 
 async fn examine_cluster(
