@@ -7,7 +7,7 @@ set -eu
 : "${here:?}"
 
 node a quota=on,quota_quantum=1,metrics=127.0.0.1:9745
-odd=$'it\'s $(odd)\n\351'
+odd=$'it\'s $(odd) 100%s\\\e[2J\351\n'
 mkdir -p a/www a/home/ann/www a/home/bob "a/$odd"
 in_dir() { (cd "$1" && "${@:2}"); }
 for path in ./www www . ../bob; do
@@ -25,6 +25,11 @@ says 'lunfs_quota_limit_bytes.*kind="user",id="33". 3145728' metrics
 lacks www metrics
 lunfs quota a export > limits
 test "$(grep -ac '^limit -' limits)" = 3
+lacks '[^ -~]' cat limits
+tr '\n' '\r' < limits > cr
+sed 's/$/\r/' limits > crlf
+fails "has CR line ends" sh cr a
+fails "has CR line ends" sh crlf a
 lunfs umount a
 lunfs mkfs -q -f -j 3 -J 8M volume.img
 node a quota=on
