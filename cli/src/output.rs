@@ -3,6 +3,7 @@
 //! Invariants
 //! * Both forms come from the same calls, so they contain the same information.
 //! * Output is streamed, so a table of millions of rows needs no memory.
+//! * Text output has no control character but line breaks, even if the caller has not escaped a name.
 //! * The JSON object is always complete. If the command fails midway, the error becomes the field `error`.
 
 use std::fmt::Write as _;
@@ -10,7 +11,7 @@ use std::io::{self, BufWriter, Write};
 use std::process::ExitCode;
 
 use clap::Args;
-pub(crate) use inspect::text::escape;
+pub(crate) use inspect::text::{escape, printable};
 use serde_json::Value;
 
 /// The version of all JSON output. It rises when a field changes its meaning or is removed.
@@ -74,6 +75,19 @@ impl Show for Worded<'_> {
     }
 }
 
+/// `value` as JSON without a control character. JSON allows DEL and the C1 controls unescaped, but terminals obey them.
+pub(crate) fn json_text(value: &Value) -> String {
+    let mut text = String::new();
+    for char in value.to_string().chars() {
+        if char.is_control() {
+            text += &format!("\\u{:04x}", u32::from(char));
+        } else {
+            text.push(char);
+        }
+    }
+    text
+}
+
 /// Writes fields, sections and tables to stdout.
 pub(crate) struct Printer<W: Write = BufWriter<io::Stdout>> {
     out: W,
@@ -101,11 +115,11 @@ impl<W: Write> Printer<W> {
     pub(crate) fn field(&mut self, key: &str, value: impl Show) -> io::Result<()> {
         if self.json {
             self.key(key)?;
-            return write!(self.out, "{}", value.value());
+            return write!(self.out, "{}", json_text(&value.value()));
         }
         let indent = 2 * self.open.len();
         let label = key.replace('_', " ");
-        let text = value.text();
+        let text = printable(&value.text());
         let space = LABEL_WIDTH.saturating_sub(indent);
         writeln!(self.out, "{:indent$}{label:space$} {text}", "")
     }
@@ -125,7 +139,7 @@ impl<W: Write> Printer<W> {
         if self.json {
             return self.section(key);
         }
-        writeln!(self.out, "{:indent$}{headline}", "", indent = 2 * self.open.len())?;
+        writeln!(self.out, "{:indent$}{}", "", printable(headline), indent = 2 * self.open.len())?;
         self.open.push(('}', false));
         Ok(())
     }
@@ -154,13 +168,13 @@ impl<W: Write> Printer<W> {
     /// One row of the open table.
     pub(crate) fn row(&mut self, cells: &[&dyn Show]) -> io::Result<()> {
         if !self.json {
-            let cells: Vec<String> = cells.iter().map(|cell| cell.text()).collect();
+            let cells: Vec<String> = cells.iter().map(|cell| printable(&cell.text())).collect();
             return self.line(&cells);
         }
         let object: serde_json::Map<String, Value> =
             self.columns.iter().zip(cells).map(|((key, _), cell)| ((*key).to_owned(), cell.value())).collect();
         self.comma()?;
-        write!(self.out, "{}", Value::Object(object))
+        write!(self.out, "{}", json_text(&Value::Object(object)))
     }
 
     /// A whole table, whose columns are as wide as their cells.
@@ -187,16 +201,16 @@ impl<W: Write> Printer<W> {
         }
     }
 
-    /// Prints lines verbatim: an indented block in text, an array of strings in JSON.
+    /// Prints lines: an indented block in text, an array of strings in JSON.
     pub(crate) fn lines(&mut self, key: &str, lines: impl Iterator<Item = String>) -> io::Result<()> {
         self.start(key, '[', ']')?;
         let indent = 2 * self.open.len();
         for line in lines {
             if self.json {
                 self.comma()?;
-                write!(self.out, "{}", Value::String(line))?;
+                write!(self.out, "{}", json_text(&Value::String(line)))?;
             } else {
-                writeln!(self.out, "{:indent$}{line}", "")?;
+                writeln!(self.out, "{:indent$}{}", "", printable(&line))?;
             }
         }
         self.end()
@@ -243,7 +257,7 @@ impl<W: Write> Printer<W> {
             self.begin_object()?;
         }
         self.comma()?;
-        write!(self.out, "{}:", Value::from(key))
+        write!(self.out, "{}:", json_text(&Value::from(key)))
     }
 
     fn comma(&mut self) -> io::Result<()> {

@@ -24,6 +24,22 @@ pub fn escape(name: &[u8]) -> String {
     text
 }
 
+/// `text` without control sequences. Unlike [`escape`], it keeps line breaks and backslashes, so it suits a whole
+/// message whose names may or may not be escaped already.
+#[doc(hidden)]
+#[must_use]
+pub fn printable(text: &str) -> String {
+    let mut shown = String::with_capacity(text.len());
+    for char in text.chars() {
+        if char != '\n' && char.is_control() || is_invisible(char) {
+            shown.extend(char.escape_default());
+        } else {
+            shown.push(char);
+        }
+    }
+    shown
+}
+
 /// Whether `char` is invisible, or changes how other characters are shown.
 const fn is_invisible(char: char) -> bool {
     matches!(char, '\u{200b}'..='\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2060}'..='\u{206f}' | '\u{feff}')

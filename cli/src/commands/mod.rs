@@ -211,7 +211,7 @@ fn finish(command: &Command, called: &str, matches: &ArgMatches) -> ExitCode {
         Err(error) if is_broken_pipe(&error) => ExitCode::from(141),
         Err(error) => {
             let name = if called == "lunfs" { format!("lunfs {}", command.name) } else { called.to_owned() };
-            eprintln!("{name}: {error:#}");
+            eprintln!("{name}: {}", crate::output::printable(&format!("{error:#}")));
             ExitCode::from(command.status_failed)
         }
     }

@@ -13,7 +13,7 @@ use mounts::client::Daemon;
 
 use super::monitor::companion;
 use super::{Command, Run};
-use crate::output::escape;
+use crate::output::{escape, printable};
 
 /// The entry of this command in `COMMANDS`.
 pub(crate) const COMMAND: Command = Command {
@@ -254,6 +254,6 @@ fn warn_about_fencing(dir: &std::path::Path) {
 
 /// Prints the error as one line, and returns the exit status that mount(8) passes on.
 fn failed(error: &MountError) -> ExitCode {
-    eprintln!("{NAME}: {}", one_line(error));
+    eprintln!("{NAME}: {}", printable(&one_line(error)));
     error.status().into()
 }

@@ -44,7 +44,7 @@ pub(super) fn enforce(
 }
 
 pub(super) fn warn(warning: &str) {
-    eprintln!("lunfs service: warning: {warning}");
+    eprintln!("lunfs service: warning: {}", crate::output::printable(warning));
 }
 
 fn missing_on_host(Spec { definition, options, .. }: &Spec) -> Vec<String> {

@@ -51,6 +51,18 @@ fn reread(bytes: &[u8]) -> Result<String, String> {
 }
 
 #[test]
+fn an_export_has_no_control_character_that_a_terminal_obeys() {
+    let mut spec = blank("app");
+    let hostile = "\u{1b}[2J\u{7f}\u{9b}2J".to_owned();
+    spec.definition.program = Program::Command(vec![hostile.clone()]);
+    spec.definition.check = Some(hostile.clone());
+    spec.options.env.insert("A".to_owned(), hostile);
+    let exported = render(&[(spec.clone(), true)]);
+    assert!(exported.lines().all(|line| !line.contains(char::is_control)), "{exported:?}");
+    assert_eq!(parse(exported.as_bytes()).unwrap()[0].spec, spec);
+}
+
+#[test]
 fn a_file_means_the_same_however_it_is_typed_and_saved() {
     let utf16 = |unit: fn(u16) -> [u8; 2]| format!("\u{feff}{TYPED}").encode_utf16().flat_map(unit).collect::<Vec<_>>();
     let windows = format!("\u{feff}{}", TYPED.trim_end().replace('\n', "\r\n"));
