@@ -94,7 +94,7 @@ groups:
           description: "lunfs status names the node on which to run lunfs thaw."
 
       - alert: LunfsServiceDown
-        expr: count without (state, node) (lunfs_service_state{state!~"running|disabled"}) > 0
+        expr: count without (state, node) (lunfs_service_state{state!~"running|disabled|unmanaged"}) > 0
         for: 2m
         labels:
           severity: critical

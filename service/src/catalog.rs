@@ -143,6 +143,10 @@ pub struct Catalog {
     /// field.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) restarted_at: BTreeMap<String, u64>,
+    /// The enabled services that no node starts, restarts or moves. Releases before 0.5.0 ignore and drop this field.
+    /// These services are therefore stored as disabled, so that such a node does not start them either.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub(crate) unmanaged: BTreeSet<String>,
 }
 
 impl Default for Catalog {
@@ -157,6 +161,7 @@ impl Default for Catalog {
             handover: BTreeSet::new(),
             on_link: BTreeSet::new(),
             restarted_at: BTreeMap::new(),
+            unmanaged: BTreeSet::new(),
         }
     }
 }
@@ -178,7 +183,8 @@ impl Catalog {
             (BASIC_VERSION..=VERSION).contains(&version),
             "format version {version} needs a newer release of lunfs"
         );
-        Ok(serde_json::from_slice::<Self>(bytes).map_err(malformed)?.validated()?)
+        let stored: Self = serde_json::from_slice(bytes).map_err(malformed)?;
+        Ok(stored.with_unmanaged_enabled(true).validated()?)
     }
 
     /// The bytes to store.
@@ -186,12 +192,27 @@ impl Catalog {
     /// # Errors
     /// They exceed [`CATALOG_MAX_BYTES`].
     pub fn encode(&self) -> Result<Vec<u8>, Invalid> {
-        let bytes = serde_json::to_vec(self).map_err(|error| Invalid(error.to_string()))?;
+        let stored = self.clone().with_unmanaged_enabled(false);
+        let bytes = serde_json::to_vec(&stored).map_err(|error| Invalid(error.to_string()))?;
         require!(
             bytes.len() <= CATALOG_MAX_BYTES,
             "all definitions together would exceed {CATALOG_MAX_BYTES} bytes; move long commands into scripts"
         );
         Ok(bytes)
+    }
+
+    /// Converts to or from the stored form of [`Self::unmanaged`].
+    fn with_unmanaged_enabled(mut self, enabled: bool) -> Self {
+        for service in &mut self.services {
+            if self.unmanaged.contains(&service.definition.name) {
+                service.enabled = enabled;
+            }
+        }
+        self
+    }
+
+    pub(crate) fn is_unmanaged(&self, service: &Service) -> bool {
+        self.unmanaged.contains(&service.definition.name)
     }
 
     /// Whether a node of late 0.1.0 can act on this catalog.
@@ -252,6 +273,7 @@ impl Catalog {
         let names: BTreeSet<&String> = self.services.iter().map(|service| &service.definition.name).collect();
         self.options.retain(|name, options| names.contains(name) && *options != Options::DEFAULT);
         self.restarted_at.retain(|name, _| names.contains(name));
+        self.unmanaged.retain(|name| self.services.iter().any(|it| it.enabled && it.definition.name == *name));
         self.version = if self.is_basic() { BASIC_VERSION } else { VERSION };
         self.check_limits()?;
         for (index, service) in self.services.iter().enumerate() {

@@ -42,6 +42,10 @@ pub enum Edit {
     },
     /// Stops a service and starts it again on the same node, and clears its failures.
     Restart(String),
+    /// Leaves a service and its group to the operator.
+    Unmanage(String),
+    /// Hands a service and its group back, and clears their failures.
+    Manage(String),
 }
 
 /// The effect of an edit on one service.
@@ -98,8 +102,30 @@ impl Catalog {
         next.revision = self.revision.wrapping_add(1);
         next.apply(edit)?;
         let next = next.validated()?;
-        let is_same = (&next.services, &next.options, &next.standby) == (&self.services, &self.options, &self.standby);
+        // `disable` is the way to end a maintenance without a start.
+        if !matches!(edit, Edit::Unmanage(_) | Edit::Manage(_) | Edit::Change(Change::Disable(_))) {
+            self.check_unmanaged_groups(&next)?;
+        }
+        let is_same = (&next.services, &next.options, &next.standby, &next.unmanaged)
+            == (&self.services, &self.options, &self.standby, &self.unmanaged);
         Ok(if is_same { self.clone() } else { next })
+    }
+
+    /// Refuses to change a group with an unmanaged service, because no node would carry the change out.
+    fn check_unmanaged_groups(&self, next: &Self) -> Result<(), Rejection> {
+        let group = |catalog: &Self, name: &str| -> Vec<(Service, Options)> {
+            let mut groups = catalog.groups().into_iter();
+            let members = groups.find(|group| group.iter().any(|it| it.definition.name == name)).unwrap_or_default();
+            members.into_iter().map(|service| (service.clone(), catalog.options(service).clone())).collect()
+        };
+        match self.unmanaged.iter().find(|name| group(self, name) != group(next, name)) {
+            Some(name) => {
+                let reason =
+                    format!("service {name} is unmanaged; nothing was changed. Run 'lunfs service manage' first");
+                Err(Rejection::of(name, "", reason))
+            }
+            None => Ok(()),
+        }
     }
 
     fn apply(&mut self, edit: &Edit) -> Result<(), Invalid> {
@@ -131,6 +157,21 @@ impl Catalog {
                 require!(service.enabled, "service {name} is disabled; start it with 'lunfs service enable'");
                 service.reset_at = revision;
                 self.restarted_at.insert(name.clone(), revision);
+            }
+            Edit::Unmanage(name) => {
+                require!(self.find(name)?.enabled, "service {name} is disabled; enable it first");
+                let group: Vec<String> = self.group_of(name).map(|service| service.definition.name.clone()).collect();
+                self.unmanaged.extend(group);
+            }
+            Edit::Manage(name) => {
+                self.find(name)?;
+                let mut unmanaged = std::mem::take(&mut self.unmanaged);
+                for service in self.group_of(name) {
+                    if unmanaged.remove(&service.definition.name) {
+                        service.reset_at = revision;
+                    }
+                }
+                self.unmanaged = unmanaged;
             }
             Edit::Unmove(name) => {
                 self.find(name)?;

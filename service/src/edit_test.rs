@@ -86,6 +86,42 @@ fn a_service_that_may_replace_another_waits_for_it() {
 }
 
 #[test]
+fn only_disable_and_manage_change_an_unmanaged_group() {
+    let (db, web, other) = (spec("db", &[], &[]), spec("web", &[], &["db"]), spec("other", &[], &[]));
+    let unmanaged = catalog(&[db.clone(), web.clone(), other.clone()]).edited(&Edit::Unmanage("web".into())).unwrap();
+    assert_eq!(Vec::from_iter(&unmanaged.unmanaged), ["db", "web"]);
+    for edit in [
+        Edit::Restart("db".into()),
+        Edit::Unmove("db".into()),
+        Edit::Change(Change::Move { name: "db".into(), node: "a".into() }),
+        Edit::Change(Change::Enable("db".into())),
+        Edit::Change(Change::Remove("web".into())),
+        Edit::Add(spec("cache", &[], &["db"]).into()),
+        apply(&[with_address(db.clone()), web.clone()]),
+        apply(&[changed(db.clone(), |db| db.options.after.push("other".into())), web.clone(), other]),
+        apply(&[]),
+    ] {
+        assert!(unmanaged.edited(&edit).unwrap_err().reason.contains("is unmanaged"), "{edit:?}");
+    }
+    assert_eq!(unmanaged.edited(&apply(&[db, web])).unwrap().unmanaged, unmanaged.unmanaged);
+    let disabled = unmanaged.with(&Change::Disable("web".into())).unwrap();
+    assert_eq!(Vec::from_iter(&disabled.unmanaged), ["db"]);
+    let managed = disabled.edited(&Edit::Manage("web".into())).unwrap();
+    assert!(managed.unmanaged.is_empty() && !managed.service("web").unwrap().enabled);
+}
+
+#[test]
+fn an_older_release_reads_an_unmanaged_service_as_disabled() {
+    let unmanaged = catalog(&[spec("db", &[], &[])]).edited(&Edit::Unmanage("db".into())).unwrap();
+    let bytes = unmanaged.encode().unwrap();
+    assert_eq!(Catalog::decode(&bytes).unwrap(), unmanaged);
+    let mut stored: serde_json::Value = serde_json::from_slice(&bytes).unwrap();
+    stored.as_object_mut().unwrap().remove("unmanaged").unwrap();
+    assert_eq!(stored["version"], 1);
+    assert!(!Catalog::decode(stored.to_string().as_bytes()).unwrap().services[0].enabled);
+}
+
+#[test]
 fn an_edit_of_outdated_settings_is_refused() {
     let (old, new) = (Box::new(spec("a", &[], &[])), Box::new(spec("a", &["n1"], &[])));
     let edit = Edit::Set { old: old.clone(), new };

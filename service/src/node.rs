@@ -79,6 +79,12 @@ pub trait Node: Send + Sync {
         Vec::new()
     }
 
+    /// The names of the members of a release before 0.5.0, which would stop an unmanaged service.
+    #[doc(hidden)]
+    fn members_before_0_5(&self) -> Vec<String> {
+        Vec::new()
+    }
+
     /// Records an event. It must not block.
     #[doc(hidden)]
     fn record(&self, _event: &Event) {}

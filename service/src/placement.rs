@@ -21,6 +21,8 @@ pub(crate) enum Goal {
     Keep,
     /// Request or keep the lock, but have no supervisor.
     Pause(String),
+    /// Keep the supervisor and the lock that this node has, but neither start nor stop the service.
+    Hold,
     /// Stop the service, and release the lock.
     Leave(String),
 }
@@ -143,7 +145,7 @@ impl Placement {
         self.is_pausing = matches!(goal, Goal::Pause(_));
         let (state, action) = match (self.state, goal) {
             (State::Standby, Goal::Run | Goal::Pause(_)) => (State::Waiting, Action::Request),
-            (State::Waiting, Goal::Keep | Goal::Leave(_)) => (State::Standby, Action::Release),
+            (State::Waiting, Goal::Keep | Goal::Hold | Goal::Leave(_)) => (State::Standby, Action::Release),
             _ if has_active_dependent => return None,
             (State::Waiting, Goal::Run) if may_start => (State::Active { is_ready: false }, Action::Start),
             (State::Active { .. }, Goal::Pause(_) | Goal::Leave(_)) => {
@@ -167,6 +169,13 @@ impl Placement {
             State::Active { .. } if !is_healthy => self.state = State::Failing,
             State::Active { .. } => self.state = State::Active { is_ready: true },
             _ => {}
+        }
+    }
+
+    /// Records that an unmanaged service has stopped or fails its check. Its supervisor stays.
+    pub(crate) const fn set_unready(&mut self) {
+        if let State::Active { is_ready } = &mut self.state {
+            *is_ready = false;
         }
     }
 

@@ -22,6 +22,8 @@ pub(crate) enum Order {
     Deadline(u64),
     /// Replaces the settings that need no restart.
     Adjust(Box<Tuning>),
+    /// Whether a unit that stops has failed. It is true at the start. [`Report::Managed`] confirms a change.
+    Manage(bool),
     /// Stops the service gracefully.
     Stop,
 }
@@ -69,6 +71,10 @@ pub(crate) struct Job {
 pub(crate) enum Report {
     /// The first check has passed or, without a check, the program has survived its start.
     Ready,
+    /// The unit of an unmanaged service has stopped.
+    Unready,
+    /// The supervisor follows this [`Order::Manage`], and has reported the present state of the service.
+    Managed(bool),
     /// The service has failed, and is being stopped.
     Failing,
     /// The kernel kills the supervisor shortly after this deadline.
@@ -86,7 +92,7 @@ pub(crate) enum Report {
 /// Why a service ended.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum End {
-    /// The daemon ordered a stop.
+    /// The daemon ordered a stop, or the operator has handed back a unit that was not running.
     Stopped,
     /// The socket closed or the deadline passed.
     Killed,

@@ -62,6 +62,9 @@ pub(crate) struct ScheduledService {
     started_in: u64,
     /// The revision at which the operator last asked for a restart.
     restarted_at: u64,
+    /// As the catalog says, and as the supervisor has last confirmed.
+    pub(crate) is_managed: bool,
+    pub(crate) is_managed_by_supervisor: bool,
     /// The peer that had the service last, unless it has run here since.
     previous: Option<(NodeId, String)>,
     /// The cause of the next start, and of the stop in progress.
@@ -90,6 +93,7 @@ impl Scheduler {
                 .or_insert_with(|| ScheduledService::new(catalog.spec(service), service));
             scheduled.spec = catalog.spec(service);
             scheduled.restarted_at = catalog.restarted_at.get(&service.definition.name).copied().unwrap_or(0);
+            scheduled.is_managed = !catalog.is_unmanaged(service);
             if std::mem::replace(&mut scheduled.reset_at, service.reset_at) != service.reset_at {
                 scheduled.placement.forget_failures();
             }
@@ -114,6 +118,10 @@ impl Scheduler {
     pub(crate) fn step(&mut self, input: &Input<'_>) -> Option<(Key, Action)> {
         let mut goals = BTreeMap::new();
         for group in Group::all(input.catalog).iter().filter(|_| !input.is_draining) {
+            if self.is_held(group) {
+                goals.extend(group.members.iter().map(|service| (service.key(), Goal::Hold)));
+                continue;
+            }
             self.retry_as_last_resort(group, input);
             self.set_goals(group, input, &mut goals);
         }
@@ -139,6 +147,13 @@ impl Scheduler {
         None
     }
 
+    /// Whether a member is unmanaged. After a hand-back this lasts until the supervisors have reported the state in
+    /// which the operator has left the members, so that an outdated one restarts no dependent.
+    fn is_held(&self, group: &Group<'_>) -> bool {
+        let mut members = group.members.iter().filter_map(|service| self.services.get(&service.key()));
+        members.any(|scheduled| !scheduled.is_managed || scheduled.awaits_supervisor())
+    }
+
     /// The supervisor of a service has ended on this node, which is called `node`.
     pub(crate) fn on_end(&mut self, key: Key, end: &End, node: &str, now: Tick) {
         let Some(scheduled) = self.services.get_mut(&key) else { return };
@@ -150,6 +165,11 @@ impl Scheduler {
             Some(cause) => {
                 scheduled.start_cause = "it is restarted after a failure".to_owned();
                 self.events.push(scheduled.event(Kind::Failed, node, cause.to_string()));
+            }
+            None if *end == End::Stopped && stop_cause.is_empty() => {
+                // Without an order, a supervisor stops only a unit that is down when the operator hands it back.
+                scheduled.start_cause = "the operator has handed it back".to_owned();
+                self.events.push(scheduled.event(Kind::Stopped, node, "it was stopped while unmanaged".to_owned()));
             }
             None if *end == End::Stopped => self.events.push(scheduled.event(Kind::Stopped, node, stop_cause)),
             // The task that runs the supervisor records a kill, because the manager may have exited by then.
@@ -259,6 +279,8 @@ impl ScheduledService {
             ready_at: None,
             started_in: 0,
             restarted_at: 0,
+            is_managed: true,
+            is_managed_by_supervisor: true,
             previous: None,
             start_cause: String::new(),
             stop_cause: String::new(),
@@ -268,6 +290,11 @@ impl ScheduledService {
     /// The supervisor was started with settings that it cannot change.
     pub(crate) fn is_outdated(&self) -> bool {
         self.running.as_ref().is_some_and(|running| running.needs_restart_for(&self.spec))
+    }
+
+    /// The supervisor has not confirmed the last `unmanage` or `manage` yet.
+    pub(crate) const fn awaits_supervisor(&self) -> bool {
+        self.placement.has_supervisor() && self.is_managed != self.is_managed_by_supervisor
     }
 
     /// The supervisor was started before the operator asked for a restart.
@@ -303,6 +330,7 @@ impl ScheduledService {
         match (action, goal) {
             (Action::Start, _) => {
                 self.running = Some(self.spec.clone());
+                self.is_managed_by_supervisor = true;
                 let kind = if self.previous.is_some() { Kind::Moved } else { Kind::Started };
                 let cause = Some(std::mem::take(&mut self.start_cause)).filter(|cause| !cause.is_empty());
                 let event = self.event(kind, input.name, cause.unwrap_or_else(|| "no node was running it".to_owned()));

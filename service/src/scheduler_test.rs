@@ -65,6 +65,8 @@ enum Event {
     Restart(usize),
     Disable(usize),
     Enable(usize),
+    Unmanage,
+    Manage,
 }
 
 fn id(node: usize) -> NodeId {
@@ -100,7 +102,9 @@ impl Cluster {
                     (Some(true), _) => End::Stopped,
                     (Some(false), _) => {
                         node.ready.insert(key);
-                        return node.scheduler.services.get_mut(&key).unwrap().placement.set_healthy(true);
+                        let scheduled = node.scheduler.services.get_mut(&key).unwrap();
+                        scheduled.is_managed_by_supervisor = scheduled.is_managed;
+                        return scheduled.placement.set_healthy(true);
                     }
                 };
                 node.supervisors.remove(&key);
@@ -131,6 +135,8 @@ impl Cluster {
             Event::Restart(service) => self.edit(&Edit::Restart(name(service))),
             Event::Disable(service) => self.change(Change::Disable(name(service))),
             Event::Enable(service) => self.change(Change::Enable(name(service))),
+            Event::Unmanage => self.edit(&Edit::Unmanage(name(DB))),
+            Event::Manage => self.edit(&Edit::Manage(name(DB))),
         }
     }
 
@@ -175,6 +181,7 @@ impl Cluster {
                     assert!(node.scheduler.services[&service].spec.definition.allows(name));
                     let is_db_ready = node.ready.contains(&key(DB)) && !node.supervisors[&key(DB)];
                     assert!(service == key(DB) || !is_dependent || is_db_ready, "started before its prerequisite");
+                    assert!(catalog.unmanaged.is_empty(), "started an unmanaged service");
                     assert!(node.supervisors.insert(service, false).is_none());
                     self.starts += 1;
                 }
@@ -337,6 +344,33 @@ fn a_new_dependency_moves_the_dependent_and_not_the_prerequisite() {
 }
 
 #[test]
+fn an_unmanaged_group_is_neither_restarted_nor_moved_until_it_is_handed_back() {
+    let mut cluster = Cluster::new(&NAMES, true, true);
+    cluster.settle();
+    assert_eq!(cluster.after(&Event::Crash(0)), Some("b"));
+    cluster.after(&Event::Unmanage);
+    cluster.now = cluster.now.after(SETTLING);
+    assert_eq!((cluster.after(&Event::Return(0)), cluster.log.len()), (Some("b"), 0));
+    assert_eq!((cluster.after(&Event::Fail(1, DB)), cluster.owner(WEB)), (None, Some("b")));
+    assert_eq!((cluster.after(&Event::Crash(1)), cluster.owner(WEB)), (None, None));
+    assert!(cluster.queues.values().all(VecDeque::is_empty));
+    assert_eq!((cluster.after(&Event::Manage), cluster.owner(WEB)), (Some("a"), Some("a")));
+}
+
+#[test]
+fn a_hand_back_acts_only_on_the_state_that_the_supervisor_confirms() {
+    let mut cluster = Cluster::new(&NAMES, true, true);
+    cluster.settle();
+    cluster.after(&Event::Unmanage);
+    // The operator has stopped and started the prerequisite, and its supervisor has seen only the stop so far.
+    cluster.nodes[0].scheduler.services.get_mut(&key(DB)).unwrap().placement.set_unready();
+    for event in [Event::Manage, Event::Step(0), Event::Progress(0, WEB), Event::Step(0)] {
+        cluster.apply(&event);
+    }
+    assert_eq!((cluster.settle(), cluster.owner(WEB), cluster.starts), (Some("a"), Some("a"), 2));
+}
+
+#[test]
 fn each_start_and_stop_is_an_event_with_its_cause() {
     let mut cluster = Cluster::new(&NAMES, true, false);
     cluster.settle();
@@ -373,6 +407,7 @@ fn event() -> impl Strategy<Value = Event> {
         1 => (0..COUNT, any::<bool>()).prop_map(|(node, is_standby)| Event::Standby(node, is_standby)),
         1 => prop_oneof![(0..COUNT).prop_map(Event::Move), Just(Event::Unmove), (DB..=WEB).prop_map(Event::Edit)],
         1 => (DB..=WEB).prop_map(Event::Restart),
+        1 => prop_oneof![1 => Just(Event::Unmanage), 3 => Just(Event::Manage)],
         1 => prop_oneof![(DB..=WEB).prop_map(Event::Disable), (DB..=WEB).prop_map(Event::Enable)],
     ]
 }
@@ -396,6 +431,7 @@ proptest! {
             }
         }
         (0..COUNT).for_each(|node| cluster.apply(&Event::Link(node, true)));
+        cluster.apply(&Event::Manage);
         cluster.apply(&Event::Enable(WEB));
         cluster.after(&Event::Enable(DB));
         cluster.now = cluster.now.after(SETTLING);

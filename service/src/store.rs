@@ -48,6 +48,7 @@ impl Store {
             for service in &mut catalog.services {
                 service.enabled = false;
             }
+            catalog.unmanaged.clear();
         }
         Ok(catalog)
     }

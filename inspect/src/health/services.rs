@@ -61,13 +61,23 @@ impl Services {
     }
 
     pub(crate) fn view(&self) -> Vec<monitor::Service> {
-        let view = |Item { report, .. }: &Item| monitor::Service {
+        let view = |item @ Item { report, .. }: &Item| monitor::Service {
             name: escape(report.service.definition.name.as_bytes()),
-            state: state(report),
+            state: shown_state(item),
             node: node(report),
             addresses: addresses(report),
         };
         self.overview.services.iter().map(view).collect()
+    }
+
+    /// A few words for the health line, if a service is unmanaged.
+    pub(crate) fn remark(&self) -> Option<String> {
+        let unmanaged: Vec<&Item> = self.overview.services.iter().filter(|item| item.is_unmanaged).collect();
+        match unmanaged[..] {
+            [] => None,
+            [item] => Some(format!("service {} is unmanaged", item.report.service.definition.name)),
+            _ => Some(format!("{} services are unmanaged", unmanaged.len())),
+        }
     }
 
     pub(crate) fn problems(&self, place: &str) -> Vec<Problem> {
@@ -98,6 +108,40 @@ pub const fn state(report: &Report) -> &'static str {
         Phase::Stopping => "stopping",
         Phase::Failed => "failed",
     }
+}
+
+/// As [`state`], but also knows whether the service is unmanaged.
+#[doc(hidden)]
+#[must_use]
+pub const fn shown_state(item: &Item) -> &'static str {
+    if item.is_unmanaged && !is_unknown(&item.report) { "unmanaged" } else { state(&item.report) }
+}
+
+/// Whether a supervisor exists. Without one, systemd skips each start of the unit.
+const fn is_supervised(report: &Report) -> bool {
+    matches!(report.phase, Phase::Starting | Phase::Running)
+}
+
+/// A warning for each unmanaged service that still has its owner. The operator has chosen that state, so it leaves the
+/// health as it is.
+#[doc(hidden)]
+#[must_use]
+pub fn maintenance_warnings(overview: &Overview, place: &str) -> Vec<String> {
+    let warning = |Item { report, .. }: &Item| {
+        let name = &report.service.definition.name;
+        let state = if report.phase == Phase::Running { "running" } else { "stopped or not ready" };
+        Some(format!(
+            "Service {name} is unmanaged, and {state} on {}. No node restarts it or takes it over. To hand it back, \
+             run: lunfs service manage {place} {name}",
+            node(report)?
+        ))
+    };
+    overview
+        .services
+        .iter()
+        .filter(|item| item.is_unmanaged && is_supervised(&item.report))
+        .filter_map(warning)
+        .collect()
 }
 
 pub fn describe(Failure { node, cause, detail }: &Failure) -> String {
@@ -140,12 +184,26 @@ pub fn problem(item: &Item, overview: &Overview, place: &str) -> Option<(String,
         return None;
     }
     if is_unknown(report) {
+        let outlook = if item.is_unmanaged {
+            "It is unmanaged, so no other node starts it"
+        } else {
+            "If its owner has failed, the next node starts it after the eviction"
+        };
         let detail = format!(
-            "The state of service {name} is unknown, because there is no reply from {}. If its owner has failed, the \
-             next node starts it after the eviction.",
+            "The state of service {name} is unknown, because there is no reply from {}. {outlook}.",
             escape(report.unresponsive.join(", ").as_bytes())
         );
         return Some((format!("the state of service {name} is unknown"), detail));
+    }
+    if item.is_unmanaged {
+        if is_supervised(report) {
+            return None;
+        }
+        let detail = format!(
+            "Service {name} has ended while it was unmanaged, and cannot be started by hand. For the cause, see \
+             'lunfs events'. To start it, run: lunfs service manage {place} {name}"
+        );
+        return Some((format!("service {name} is unmanaged and not running"), detail));
     }
     if item.is_unverified {
         let detail = format!(

@@ -11,7 +11,7 @@ const TIME_FORMAT = { month: "short", day: "numeric", hour: "2-digit", minute: "
 const TONES = {
   healthy: "good", member: "good", running: "good", available: "good",
   degraded: "warn", frozen: "warn", leaving: "warn", recovering: "warn", evicted: "warn", unreachable: "warn",
-  waiting: "warn", starting: "warn", restarting: "warn", stopping: "warn",
+  waiting: "warn", starting: "warn", restarting: "warn", stopping: "warn", unmanaged: "warn",
   "process to restart": "warn", "processes to restart": "warn",
   standby: "warn", disabled: "", unavailable: "",
 };

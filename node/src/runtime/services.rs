@@ -141,6 +141,11 @@ impl Node for ServiceNode {
         self.members_of(&["0.1.", "0.2.", "0.3."])
     }
 
+    fn members_before_0_5(&self) -> Vec<String> {
+        // The earliest releases announce no version.
+        [self.members_of(&["0.1.", "0.2.", "0.3.", "0.4."]), self.older_members()].concat()
+    }
+
     fn older_members(&self) -> Vec<String> {
         self.member.inspect(|node| node.membership().older_members())
     }

@@ -222,6 +222,10 @@ impl Admin {
             let remedy = format!("upgrade {older}, or disable and enable the service");
             return Err(format!("a restart needs lunfs 0.4.0 on all mounted nodes; {remedy}").into());
         }
+        if let (Edit::Unmanage(_), Some(older)) = (edit, self.store.node.members_before_0_5().first()) {
+            let older = quoted(older);
+            return Err(format!("an unmanaged service needs lunfs 0.5.0 on all mounted nodes; upgrade {older}").into());
+        }
         let blocked = |_| "cannot read the service definitions; nothing was changed. See 'lunfs status'".to_owned();
         // The task finishes the read even after a timeout.
         let loaded = timeout(LOCK_TIMEOUT, tokio::spawn(async move { store.load().await })).await.map_err(blocked)?;
@@ -232,6 +236,8 @@ impl Admin {
                 let mut last = self.manager.as_ref().and_then(Manager::catalog).unwrap_or_default();
                 let known = self.collect_statuses(&view).await.candidates().map(|node| node.status.revision).max();
                 last.revision = known.unwrap_or(0).max(last.revision).wrapping_add(1);
+                // `manage` cannot change an invalid catalog, so an unmanaged service must not block its replacement.
+                last.unmanaged.clear();
                 (last, Some(error.to_string()))
             }
             Err(error) => return Err(error.to_string().into()),
@@ -289,6 +295,8 @@ fn events(edit: &Edit, effects: &[(String, Effect)], node: &str) -> Vec<Event> {
         }
         Edit::Change(Change::Enable(name)) => vec![changed(name, "the operator has enabled it".to_owned())],
         Edit::Restart(name) => vec![changed(name, "the operator has restarted it".to_owned())],
+        Edit::Unmanage(name) => vec![changed(name, "the operator has left it unmanaged".to_owned())],
+        Edit::Manage(name) => vec![changed(name, "the operator has handed it back".to_owned())],
         Edit::Unmove(name) => vec![changed(name, "the operator has returned it to its priorities".to_owned())],
         _ => {
             let verb = |effect| match effect {

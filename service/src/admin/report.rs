@@ -78,6 +78,9 @@ pub struct Item {
     pub is_unverified: bool,
     /// The nodes on which the link of one of its addresses is unusable.
     pub links_down: Vec<String>,
+    /// No node starts, restarts or moves it. Its phase is `Starting` while the operator can start it by hand.
+    #[serde(default)]
+    pub is_unmanaged: bool,
 }
 
 /// For the replies of an older daemon.
@@ -90,6 +93,7 @@ impl From<Vec<Report>> for Overview {
             is_in_handover: false,
             is_unverified: false,
             links_down: Vec::new(),
+            is_unmanaged: false,
         };
         Self { services: reports.into_iter().enumerate().map(item).collect(), ..Self::default() }
     }
@@ -106,6 +110,12 @@ pub(super) struct MemberStatuses<'a> {
 impl MemberStatuses<'_> {
     pub(super) fn candidates(&self) -> impl Iterator<Item = Candidate<'_>> {
         self.nodes.iter().map(|(member, status)| Candidate { id: member.id, name: &member.name, status })
+    }
+
+    /// The node that holds the lock of `service`, and the phase there.
+    pub(super) fn owner(&self, service: &Service) -> Option<(&str, Phase)> {
+        let mut phases = self.candidates().map(|node| (node.name, node.status.entry(service.key()).phase));
+        phases.find(|(_, phase)| phase.is_owner())
     }
 
     /// The node that should own `service`.
@@ -152,6 +162,7 @@ impl Admin {
             is_in_handover: catalog.handover.contains(&service.definition.name),
             is_unverified: collect_statuses.candidates().any(|node| node.status.entry(service.key()).is_unverified),
             links_down: links_down.map(|node| node.name.to_owned()).collect(),
+            is_unmanaged: catalog.is_unmanaged(service),
         }
     }
 

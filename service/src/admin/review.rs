@@ -14,6 +14,7 @@ use crate::definition::{Address, Definition, quoted};
 use crate::edit::Edit;
 use crate::node::{Member, View};
 use crate::runner;
+use crate::status::Phase;
 use crate::store::REPLY_TIMEOUT;
 
 /// The probable mistakes in a valid definition, as one node sees them.
@@ -77,6 +78,7 @@ impl Admin {
             }
         }
         self.check_units(previous, next).await?;
+        self.check_maintenance(edit, previous, view).await?;
         if let Edit::Change(Change::Move { name, node }) = edit {
             // A node that has just mounted needs a moment to read the definitions.
             let is_available = async {
@@ -102,6 +104,32 @@ impl Admin {
                 let name = &service.definition.name;
                 return Err(format!("the network link of service {name} is down on {node}; nothing was changed").into());
             }
+        }
+        Ok(())
+    }
+
+    /// Refuses to leave a service unmanaged that no node could then start, and a standby that it would outlast.
+    async fn check_maintenance(&self, edit: &Edit, catalog: &Catalog, view: &View) -> Result<(), Rejection> {
+        match edit {
+            Edit::Unmanage(name) if !catalog.unmanaged.contains(name) => {
+                let survey = self.collect_statuses(view).await;
+                let owner = catalog.service(name).and_then(|service| survey.owner(service));
+                if !matches!(owner, Some((_, Phase::Starting | Phase::Running))) {
+                    return Err(
+                        format!("service {name} is not running; nothing was changed. See 'lunfs status'").into()
+                    );
+                }
+            }
+            Edit::Standby { node, is_standby: true } if !catalog.unmanaged.is_empty() => {
+                let survey = self.collect_statuses(view).await;
+                let is_on_node = |service: &Service| survey.owner(service).is_some_and(|(owner, _)| owner == node);
+                if let Some(service) = catalog.services.iter().find(|it| catalog.is_unmanaged(it) && is_on_node(it)) {
+                    let name = &service.definition.name;
+                    let remedy = "Run 'lunfs service manage' first";
+                    return Err(format!("service {name} is unmanaged on {node}; nothing was changed. {remedy}").into());
+                }
+            }
+            _ => {}
         }
         Ok(())
     }

@@ -21,6 +21,7 @@ const PEER_RELOAD_TIMEOUT: Duration = Duration::from_secs(10);
 /// The manager's side of a running supervisor.
 pub(super) struct Instance {
     pub(super) spec: watch::Sender<Spec>,
+    pub(super) is_managed: watch::Sender<bool>,
     /// Dropping it stops the service.
     pub(super) stop: Option<oneshot::Sender<()>>,
 }

@@ -22,7 +22,7 @@ use crate::locks::{Beacon, ExclusiveLock, Locks};
 use crate::node::View;
 use crate::placement::Action;
 use crate::protocol::End;
-use crate::runner;
+use crate::runner::{self, Controls, Observation};
 use crate::scheduler::{Input, ScheduledService, Scheduler};
 use crate::status::Status;
 use crate::store::{LoadError, REPLY_TIMEOUT, Store};
@@ -36,7 +36,7 @@ pub(super) enum Message {
     Cleaned(Vec<Program>),
     Swept(Key, Program),
     LinksChecked(Key, Links, Option<String>),
-    Health(Key, bool, Option<String>),
+    Observed(Key, Observation),
     Ended(Key, End),
     Drain(oneshot::Sender<()>),
     Resume,
@@ -141,16 +141,27 @@ impl Task {
                 self.resources.entry(key).or_default().end_link_check(links);
                 self.set_link_problem(key, problem);
             }
-            Message::Health(key, is_healthy, check) => {
-                if let Some(scheduled) = self.scheduler.services.get_mut(&key) {
-                    scheduled.placement.is_unverified &= is_healthy && check != scheduled.spec.definition.check;
-                    scheduled.placement.set_healthy(is_healthy);
-                }
-            }
+            Message::Observed(key, observation) => self.on_observation(key, observation),
             Message::Ended(key, end) => self.on_end(key, end),
             Message::Drain(waiter) => self.drain.get_or_insert_default().push(waiter),
             Message::Resume => self.drain = None,
             Message::Exit => {}
+        }
+    }
+
+    fn on_observation(&mut self, key: Key, observation: Observation) {
+        let Some(scheduled) = self.scheduler.services.get_mut(&key) else { return };
+        match observation {
+            Observation::Healthy { check } => {
+                scheduled.placement.is_unverified &= check != scheduled.spec.definition.check;
+                scheduled.placement.set_healthy(true);
+            }
+            Observation::Unready => scheduled.placement.set_unready(),
+            Observation::Failing => {
+                scheduled.placement.is_unverified = false;
+                scheduled.placement.set_healthy(false);
+            }
+            Observation::Managed(is_managed) => scheduled.is_managed_by_supervisor = is_managed,
         }
     }
 
@@ -257,6 +268,11 @@ impl Task {
         for key in catalog.services.iter().map(Service::key) {
             let resources = self.resources.entry(key).or_default();
             let scheduled = self.scheduler.services.get_mut(&key);
+            if let Some((instance, scheduled)) = resources.instance.as_ref().zip(scheduled.as_deref())
+                && *instance.is_managed.borrow() != scheduled.is_managed
+            {
+                instance.is_managed.send_replace(scheduled.is_managed);
+            }
             if let Some((instance, scheduled)) = resources.instance.as_ref().zip(scheduled)
                 && !scheduled.is_outdated()
                 && *instance.spec.borrow() != scheduled.spec
@@ -388,6 +404,12 @@ impl Task {
             entry.phase.is_owner()
                 || known.is_some_and(|(it, scheduled)| it.is_swept(&scheduled.spec.definition.program))
         });
+        // `unmanage` and `manage` return when all nodes publish their revision, and must not precede the supervisor.
+        if self.scheduler.services.values().any(ScheduledService::awaits_supervisor)
+            && let Some(published) = self.store.locks.published()
+        {
+            status.revision = published.revision;
+        }
         self.peers = all_peers;
         status
     }
@@ -408,11 +430,13 @@ impl Task {
             Action::Start => {
                 let (stop, stopped) = oneshot::channel();
                 let (spec, edits) = watch::channel(scheduled.spec.clone());
-                resources.instance = Some(Instance { spec, stop: Some(stop) });
+                let (is_managed, modes) = watch::channel(true);
+                resources.instance = Some(Instance { spec, is_managed, stop: Some(stop) });
+                let controls = Controls { spec: edits, is_managed: modes, stop: stopped };
                 let messages = self.messages.clone();
                 let lock = resources.lock.clone();
-                let set_healthy = move |is_healthy, check| _ = messages.send(Message::Health(key, is_healthy, check));
-                let run = runner::run(Arc::clone(&self.context), edits, self.name.clone(), stopped, set_healthy);
+                let observe = move |observation| _ = messages.send(Message::Observed(key, observation));
+                let run = runner::run(Arc::clone(&self.context), self.name.clone(), controls, observe);
                 let run =
                     Arc::clone(&self.replication.connections).track(scheduled.spec.definition.addresses.clone(), run);
                 let cause =

@@ -42,19 +42,36 @@ struct Progress {
     unit: Option<Unit>,
 }
 
+/// The manager's orders to a running instance.
+pub(crate) struct Controls {
+    /// Follows the edits that need no restart.
+    pub(crate) spec: watch::Receiver<Spec>,
+    pub(crate) is_managed: watch::Receiver<bool>,
+    /// Closing it stops the service.
+    pub(crate) stop: oneshot::Receiver<()>,
+}
+
+/// A change in the state of a running instance.
+pub(crate) enum Observation {
+    /// It is ready or has passed a check. The check in use can precede the last edit.
+    Healthy { check: Option<String> },
+    /// It is unmanaged, and has stopped or fails its check.
+    Unready,
+    /// It has failed, and begins to stop.
+    Failing,
+    /// The supervisor follows this value of [`Controls::is_managed`].
+    Managed(bool),
+}
+
 /// Runs one instance of a service. Returns only when nothing of it is left; the caller holds the lock until then.
-///
-/// `spec` follows the edits that need no restart. `set_healthy` is called when the service is ready or passes a
-/// check, and when it has failed and begins to stop. It gets the check in use, which can precede the last edit.
 pub(crate) async fn run(
     context: Arc<Context>,
-    spec: watch::Receiver<Spec>,
     node: String,
-    mut stop: oneshot::Receiver<()>,
-    set_healthy: impl Fn(bool, Option<String>),
+    mut controls: Controls,
+    observe: impl Fn(Observation),
 ) -> End {
     let Some(_permit) = context.interlock.permit() else { return End::Killed };
-    let Spec { definition, options } = spec.borrow().clone();
+    let Spec { definition, options } = controls.spec.borrow().clone();
     let found = {
         let context = Arc::clone(&context);
         let definition = definition.clone();
@@ -81,7 +98,7 @@ pub(crate) async fn run(
     let _unit_lock = tokio::select! {
         biased;
         () = context.interlock.closed() => return End::Killed,
-        _ = &mut stop => return End::Stopped,
+        _ = &mut controls.stop => return End::Stopped,
         locked = lock_unit(unit.as_ref(), options.stop_timeout() + options.start_timeout()) => match locked {
             Ok(lock) => lock,
             Err(error) => return End::Failed(Cause::Start, format!("cannot take control of the unit: {error}")),
@@ -107,7 +124,7 @@ pub(crate) async fn run(
         deadline: context.deadline.borrow().0,
     };
     let mut progress = Progress { armed: job.deadline, unit: None };
-    let end = converse(&context, socket, job, (spec, stop, set_healthy), &mut progress).await;
+    let end = converse(&context, socket, job, controls, observe, &mut progress).await;
     // The kernel kills the supervisor of a command that has missed its deadline. The service is not at fault then.
     let is_overdue = unit.is_none() && now().0 >= progress.armed;
     let is_confirmed = end.is_ok();
@@ -188,7 +205,8 @@ async fn converse(
     context: &Context,
     socket: UnixStream,
     job: Job,
-    (mut spec, mut stop, set_healthy): (watch::Receiver<Spec>, oneshot::Receiver<()>, impl Fn(bool, Option<String>)),
+    Controls { mut spec, mut is_managed, mut stop }: Controls,
+    observe: impl Fn(Observation),
     progress: &mut Progress,
 ) -> io::Result<End> {
     let service = job.definition.name.clone();
@@ -229,6 +247,11 @@ async fn converse(
                 (tuning, start_timeout) = (Tuning::of(definition, options), options.start_timeout());
                 order = Some(Order::Adjust(Box::new(tuning.clone())));
             }
+            Ok(()) = is_managed.changed() => {
+                order = Some(Order::Manage(*is_managed.borrow_and_update()));
+                // A service that the operator has just started gets its start timeout.
+                health = Health::new(now());
+            }
             _ = &mut stop, if !is_stopping => (is_stopping, order) = (true, Some(Order::Stop)),
             () = tokio::time::sleep(OBSERVE_EVERY) => {}
         }
@@ -236,19 +259,22 @@ async fn converse(
         match report {
             Some(Report::Armed(deadline)) => progress.armed = deadline,
             Some(Report::Unit(unit)) => progress.unit = Some(*unit),
-            Some(Report::Ready) => set_healthy(true, check.clone()),
-            Some(Report::Failing) => set_healthy(false, None),
+            Some(Report::Ready) => observe(Observation::Healthy { check: check.clone() }),
+            Some(Report::Unready) => observe(Observation::Unready),
+            Some(Report::Managed(is_managed)) => observe(Observation::Managed(is_managed)),
+            Some(Report::Failing) => observe(Observation::Failing),
             Some(Report::Checking(edited)) if edited != check => (check, health) = (edited, Health::new(now())),
             Some(Report::Checked(_)) if check != tuning.check => {}
+            Some(Report::Checked(Err(_))) if !*is_managed.borrow() => observe(Observation::Unready),
             Some(Report::Checked(result)) if health.on_check(result.is_ok(), start_timeout, now()) && !is_stopping => {
                 failed_check = result.err();
                 is_stopping = true;
                 order = Some(Order::Stop);
-                set_healthy(false, None);
+                observe(Observation::Failing);
                 tracing::warn!(service, error = failed_check, "health check failed repeatedly; stopping the service");
             }
             Some(Report::Ended(end)) => return Ok(failed_check.map_or(end, |detail| End::Failed(Cause::Check, detail))),
-            Some(Report::Checked(Ok(()))) => set_healthy(true, check.clone()),
+            Some(Report::Checked(Ok(()))) => observe(Observation::Healthy { check: check.clone() }),
             Some(Report::Checked(_) | Report::Checking(_)) | None => {}
         }
         let is_late = is_stopping

@@ -17,6 +17,7 @@ pub(super) struct Link {
     line: Vec<u8>,
     deadline: Tick,
     tuning: Tuning,
+    is_managed: bool,
     is_stop_ordered: bool,
 }
 
@@ -31,7 +32,8 @@ impl Link {
         let Order::Start(job) = serde_json::from_slice(&line)? else { return Err(io::ErrorKind::InvalidData.into()) };
         socket.get_ref().set_nonblocking(true)?;
         let tuning = Tuning::of(&job.definition, &job.options);
-        Ok((Self { socket, line: Vec::new(), deadline: Tick(job.deadline), tuning, is_stop_ordered: false }, *job))
+        let deadline = Tick(job.deadline);
+        Ok((Self { socket, line: Vec::new(), deadline, tuning, is_managed: true, is_stop_ordered: false }, *job))
     }
 
     pub(super) const fn deadline(&self) -> Tick {
@@ -44,6 +46,10 @@ impl Link {
 
     pub(super) const fn tuning(&self) -> &Tuning {
         &self.tuning
+    }
+
+    pub(super) const fn is_managed(&self) -> bool {
+        self.is_managed
     }
 
     pub(super) const fn is_stop_ordered(&self) -> bool {
@@ -64,6 +70,7 @@ impl Link {
             match serde_json::from_slice(&std::mem::take(&mut self.line)).ok()? {
                 Order::Deadline(deadline) => self.deadline = Tick(deadline),
                 Order::Adjust(tuning) => self.tuning = *tuning,
+                Order::Manage(is_managed) => self.is_managed = is_managed,
                 Order::Stop => self.is_stop_ordered = true,
                 Order::Start(_) => return None,
             }

@@ -101,6 +101,16 @@ const fn not_started(detail: String) -> End {
     End::Failed(Cause::Start, detail)
 }
 
+/// Who restarts the unit.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Mode {
+    Managed,
+    /// The operator does. The supervisor still holds the addresses, and kills the unit at the deadline.
+    Unmanaged,
+    /// The operator has handed the service back, and its state is not known yet.
+    Resuming,
+}
+
 struct Supervisor {
     guard: Guard,
     processes: Processes,
@@ -116,8 +126,23 @@ impl Supervisor {
         let started = Instant::now();
         let mut unit_polled = None::<Instant>;
         let mut is_ready = false;
+        let mut is_running = true;
+        let mut mode = Mode::Managed;
         loop {
             self.guard.wait(TICK)?;
+            match (mode, self.guard.link.is_managed()) {
+                (Mode::Managed | Mode::Resuming, false) => {
+                    mode = Mode::Unmanaged;
+                    self.guard.link.report(&Report::Managed(false));
+                }
+                (Mode::Unmanaged, true) => {
+                    mode = Mode::Resuming;
+                    // The last results can precede the operator's last step, so both are due at once.
+                    unit_polled = None;
+                    checker = Checker::of(self.guard.link.tuning().check.as_deref());
+                }
+                _ => {}
+            }
             let tuning = self.guard.link.tuning();
             if check != tuning.check {
                 check = tuning.check.clone();
@@ -128,15 +153,23 @@ impl Supervisor {
             self.processes.poll(checker.as_ref().and_then(Checker::process))?;
             let interval = if is_ready || started.elapsed() > UNIT_POLL { UNIT_POLL } else { TICK };
             if let Some(watch) = watch.as_mut().filter(|_| unit_polled.is_none_or(|at| at.elapsed() >= interval)) {
-                self.poll_unit(watch)?;
+                is_running = self.poll_unit(watch, mode)?;
                 unit_polled = Some(Instant::now());
             }
             let passes = if checker.is_some() { checked == Some(Ok(())) } else { started.elapsed() >= READY_AFTER };
-            if passes && !std::mem::replace(&mut is_ready, true) {
-                self.guard.link.report(&Report::Ready);
+            let was_ready = is_ready;
+            is_ready = is_running && (was_ready || passes);
+            if is_ready != was_ready {
+                self.guard.link.report(if is_ready { &Report::Ready } else { &Report::Unready });
             }
-            if let Some(result) = checked {
+            let is_state_known = checker.is_none() || checked.is_some();
+            // A check can pass without the unit, such as a ping of the gateway.
+            if let Some(result) = checked.filter(|_| is_running) {
                 self.guard.link.report(&Report::Checked(result));
+            }
+            if mode == Mode::Resuming && is_state_known {
+                mode = Mode::Managed;
+                self.guard.link.report(&Report::Managed(true));
             }
         }
     }
@@ -177,19 +210,27 @@ impl Supervisor {
         watch?.map_err(not_started)
     }
 
-    fn poll_unit(&mut self, watch: &mut Watch) -> Result<(), End> {
-        let Some(unit) = &mut self.unit else { return Ok(()) };
+    /// Returns whether the unit is running. Unless it is unmanaged, a unit that is not ends the service.
+    fn poll_unit(&mut self, watch: &mut Watch, mode: Mode) -> Result<bool, End> {
+        let Some(unit) = &mut self.unit else { return Ok(true) };
         let before = unit.clone();
         let wait = &mut |time| self.guard.wait(time);
-        match unit.poll(watch, wait)? {
-            Polled::Running(processes) => self.processes.arm_tripwires(processes),
-            Polled::Failed(detail) if unit.is_host_stopping(wait)? => return Err(End::Failed(Cause::Shutdown, detail)),
-            Polled::Failed(detail) => return Err(End::Failed(Cause::Exit, detail)),
-        }
+        let Polled { processes, failure } = unit.poll(watch, wait)?;
+        self.processes.arm_tripwires(processes);
+        let is_running = match (failure, mode) {
+            (None, _) => true,
+            (Some(_), Mode::Unmanaged) => false,
+            // The scheduler starts it again, in the order of its group.
+            (Some(_), Mode::Resuming) => return Err(End::Stopped),
+            (Some(detail), Mode::Managed) => {
+                let cause = if unit.is_host_stopping(wait)? { Cause::Shutdown } else { Cause::Exit };
+                return Err(End::Failed(cause, detail));
+            }
+        };
         if *unit != before {
             self.guard.link.report(&Report::Unit(Box::new(unit.clone())));
         }
-        Ok(())
+        Ok(is_running)
     }
 
     /// Asks the program to exit. Returns an error at the stop timeout. The addresses stay meanwhile.

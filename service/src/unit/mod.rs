@@ -37,10 +37,12 @@ const WARN_EVERY: Duration = Duration::from_secs(60);
 const KILLED_TYPES: [&str; 3] = [".service", ".socket", ".scope"];
 
 /// The result of [`Unit::poll`].
-pub(crate) enum Polled {
-    /// With the processes, as far as they are known.
-    Running(Vec<Pid>),
-    Failed(String),
+#[derive(Default)]
+pub(crate) struct Polled {
+    /// The processes of the members, as far as they are known.
+    pub(crate) processes: Vec<Pid>,
+    /// Why the unit does not count as running.
+    pub(crate) failure: Option<String>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -180,9 +182,8 @@ impl Unit {
     }
 
     pub(crate) fn poll<E>(&mut self, watch: &mut Watch, wait: Wait<'_, E>) -> Result<Polled, E> {
-        let Ok(members) = self.survey(wait)? else { return Ok(Polled::Running(Vec::new())) };
-        let running = || Polled::Running(members.iter().flat_map(State::processes).collect());
-        Ok(watch.failure(&members).map_or_else(running, Polled::Failed))
+        let Ok(members) = self.survey(wait)? else { return Ok(Polled::default()) };
+        Ok(Polled { processes: members.iter().flat_map(State::processes).collect(), failure: watch.failure(&members) })
     }
 
     pub(crate) fn is_host_stopping<E>(&self, wait: Wait<'_, E>) -> Result<bool, E> {

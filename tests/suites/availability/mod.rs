@@ -4,6 +4,7 @@ mod csi_driver;
 mod incidents;
 mod service_addresses;
 mod service_database;
+mod service_maintenance;
 mod service_operations;
 mod service_supervision;
 mod service_units;

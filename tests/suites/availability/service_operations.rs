@@ -263,6 +263,18 @@ fn a_restart_stays_on_its_node_and_includes_the_dependents() {
 }
 
 #[test]
+fn a_restart_fails_if_the_service_comes_back_on_another_node() {
+    let site = Site::new("service-restart-moves", 2);
+    let broken = site.cluster.path("broken").display().to_string();
+    let script = r#"[ ! -e "$0.$LUNFS_NODE" ] && exec sleep 600"#;
+    site.cluster.command("add", 0, &["app", "--nodes", "node0,node1", "--", "sh", "-c", script, &broken]).ok();
+    std::fs::write(format!("{broken}.node0"), "").unwrap();
+    let message = site.cluster.command("restart", 1, &["app"]).status_is(&[1]).stderr;
+    assert!(message.contains("did not come back on node0") && message.contains("is running on node1"), "{message}");
+    site.cluster.end();
+}
+
+#[test]
 fn a_mistyped_setting_stops_no_service() {
     let site = Site::new("service-typo", 2);
     site.apply(&(site.table("db", "nodes = 'node0'") + &site.table("idle", "enabled = false")), &[]).ok();

@@ -162,3 +162,41 @@ fn baseline_nodes_are_upgraded_one_by_one_and_the_service_keeps_running() {
     assert_eq!(owners.join(" "), "0 1 0 2 1 0 2");
     cluster.end();
 }
+
+#[test]
+fn a_node_of_0_4_blocks_unmanage_and_never_starts_a_service_that_is_unmanaged() {
+    const OPTIONS: &str = "services,dead_after=120";
+    need::root_and_fuse();
+    let (old, new) = (released::program("823cf860"), need::lunfs());
+    let _watchdog = Watchdog::minutes("service upgrade", 10);
+    let mut cluster = ServiceCluster::new("service-unmanaged", 2);
+    let mount_old = |cluster: &mut ServiceCluster| {
+        let options = format!("{},{OPTIONS}", cluster.identity(1));
+        let mount =
+            cluster.hosts()[1].inside(|| Mount::foreground_of(&old, cluster.volume(), &cluster.dir(1), &options));
+        cluster.put(1, mount);
+    };
+    cluster.mount(0, OPTIONS);
+    let log = cluster.path("log");
+    let script = r#"echo "$LUNFS_NODE" >>"$0"; exec sleep 600"#;
+    let arguments = ["app", "--nodes", "node1,node0", "--", "sh", "-c", script, log.to_str().unwrap()];
+    service(new, "add", &cluster.dir(0), &arguments).ok();
+    service(new, "unmanage", &cluster.dir(0), &["app"]).ok();
+
+    // The old node has the higher priority.
+    mount_old(&mut cluster);
+    let listed = service(&old, "list", &cluster.dir(1), &[]).ok().stdout;
+    assert!(listed.contains("running") && listed.contains("node0") && !listed.contains("problems"), "{listed}");
+    cluster.take(0).umount();
+    until("the old node leaves it stopped", WAIT_MAX, || {
+        service(&old, "list", &cluster.dir(1), &[]).stdout.contains("disabled")
+    });
+    cluster.mount(0, OPTIONS);
+    assert_eq!(std::fs::read_to_string(&log).unwrap(), "node0\n");
+
+    service(new, "manage", &cluster.dir(0), &["app"]).ok();
+    cluster.await_owner("app", 1);
+    let refused = service(new, "unmanage", &cluster.dir(0), &["app"]).status_is(&[1]);
+    assert!(refused.stderr.contains("upgrade node1"), "{}", refused.text());
+    cluster.end();
+}

@@ -47,8 +47,9 @@ const EXAMPLES: &[(&str, &str, &str)] = &[
         "lunfs service add /mydata web --unit apache2 --address 10.0.0.100/24",
     ),
     ("service", "Restart it", "lunfs service restart /mydata web"),
+    ("service", "Let systemctl stop and start it on its owner", "lunfs service unmanage /mydata web"),
     ("service", "Move it", "lunfs service move /mydata web node2"),
-    ("service", "Save all definitions", "lunfs service export /mydata > services.toml"),
+    ("service", "Save all definitions in a private file", "(umask 077; lunfs service export /mydata > services.toml)"),
     ("standby", "Move the services off node2 for maintenance", "lunfs standby /mydata node2"),
     ("quota", "Limit a directory tree", "lunfs quota /mydata set --dir /mydata/www --limit 10G"),
     ("quota", "Limit a user, on a mount with -o quota=on", "lunfs quota /mydata set --user www-data --limit 1G"),
@@ -73,7 +74,7 @@ mod tests {
         for (name, _, line) in EXAMPLES {
             assert!(name.is_empty() || COMMANDS.iter().any(|command| command.name == *name), "{name}");
             let line = line.replace("mkfs.lunfs", "lunfs mkfs").replace("fsck.lunfs", "lunfs fsck");
-            let line = line.replace("mount -t lunfs", "lunfs mount");
+            let line = line.replace("mount -t lunfs", "lunfs mount").replace("(umask 077; ", "");
             if line.starts_with("lunfs ") {
                 let parsed = lunfs().try_get_matches_from(line.split(' ').take_while(|word| *word != ">"));
                 assert!(parsed.is_ok(), "{line}: {parsed:?}");

@@ -101,8 +101,9 @@ impl Apply {
         out.field_if("dry_run", (self.dry_run || out.is_json()).then_some(self.dry_run))?;
         out.table("services", &[(out.name("name", "service"), 16), ("effect", 10), ("state", 10), ("node", 8)])?;
         for (name, effect) in effects {
-            let report = overview.and_then(|overview| report::find(overview, name)).map(|item| &item.report);
-            out.row(&[name, &effect.name(), &report.map(report::state), &report.and_then(report::node)])?;
+            let item = overview.and_then(|overview| report::find(overview, name));
+            let node = item.and_then(|item| report::node(&item.report));
+            out.row(&[name, &effect.name(), &item.map(report::shown_state), &node])?;
         }
         out.end()?;
         Ok(out)

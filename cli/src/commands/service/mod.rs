@@ -51,6 +51,8 @@ enum Action {
     Set(Box<Set>),
     Apply(Apply),
     /// Print all definitions as a TOML file for 'apply'
+    ///
+    /// It has the commands and variables, which may hold passwords, so redirect it under 'umask 077'.
     Export {
         /// Mount point or device
         spec: PathBuf,
@@ -69,7 +71,17 @@ enum Action {
     /// Stop a service and keep its definition
     Disable(Named),
     /// Stop a service and start it again on the same node, with the services that start after it
+    ///
+    /// The exit status is 1 unless they all run on that node again.
     Restart(Named),
+    /// Leave a running service to the operator, who can then stop and start its unit on the owner
+    ///
+    /// It also applies to the services that --after connects with it. No node restarts, moves or takes over an unmanaged
+    /// service, and other nodes still refuse to start its unit. The owner keeps the addresses, and stops the service
+    /// if it unmounts, restarts its daemon or is evicted. A command that exits stays stopped until 'manage'.
+    Unmanage(Named),
+    /// Undo 'unmanage': keep the service running, or start it if it is stopped
+    Manage(Named),
     /// Move a service to a node, which keeps the highest priority until the next move or 'unmove'
     Move {
         #[command(flatten)]
@@ -140,6 +152,10 @@ impl Run for Service {
             Action::Enable(service) => service.change(Change::Enable),
             Action::Disable(service) => service.change(Change::Disable),
             Action::Restart(service) => service.edit(&Daemon::of(&service.spec)?, &Edit::Restart(service.name.clone())),
+            Action::Unmanage(service) => {
+                service.edit(&Daemon::of(&service.spec)?, &Edit::Unmanage(service.name.clone()))
+            }
+            Action::Manage(service) => service.edit(&Daemon::of(&service.spec)?, &Edit::Manage(service.name.clone())),
             Action::Move { service, node } => service.change(|name| Change::Move { name, node }),
             Action::Unmove(service) => service.edit(&Daemon::of(&service.spec)?, &Edit::Unmove(service.name.clone())),
             Action::Supervise => {
@@ -196,6 +212,7 @@ impl Named {
 
     /// Stores an edit of this service, waits for its effect, and prints the result.
     fn edit(&self, daemon: &Daemon, edit: &Edit) -> anyhow::Result<ExitCode> {
+        let before_restart = if matches!(edit, Edit::Restart(_)) { Some(client::fetch(daemon)?) } else { None };
         let plan = client::submit(daemon, edit, false)??;
         let (state, node) = match edit {
             Edit::Change(Change::Remove(_)) => ("removed", None),
@@ -214,8 +231,11 @@ impl Named {
                         "service {name} did not start on {node}: {cause}. The move stays until 'lunfs service unmove'"
                     );
                 }
+                if let Some(before) = &before_restart {
+                    wait::require_return(before, &overview, &self.name)?;
+                }
                 wait::report_problems(daemon, &overview, &[&self.name])?;
-                (report::state(&item.report), report::node(&item.report))
+                (report::shown_state(item), report::node(&item.report))
             }
         };
         let mut out = Printer::new(self.format);

@@ -2,11 +2,13 @@
 
 use std::io::{self, Write};
 
-pub(super) use inspect::health::services::{addresses, describe, failures, find, node, problem, problems, state};
+pub(crate) use inspect::health::services::maintenance_warnings;
+pub(super) use inspect::health::services::{addresses, describe, failures, find, node, problem, problems, shown_state};
 use mounts::client::Daemon;
 use serde_json::Value;
 use service::admin::Item;
 use service::definition::Program;
+use service::status::Phase;
 use support::units::duration;
 
 use crate::output::{Printer, Show, escape};
@@ -18,9 +20,9 @@ pub(crate) fn mount_point(daemon: &Daemon) -> String {
 
 /// Prints each service with its state, owner and addresses.
 pub(crate) fn show_owners(out: &mut Printer<impl Write>, items: &[Item]) -> io::Result<()> {
-    let row = |Item { report, .. }: &Item| {
+    let row = |item @ Item { report, .. }: &Item| {
         let name = report.service.definition.name.as_str();
-        vec![name.into(), state(report).into(), node(report).into(), addresses(report).into()]
+        vec![name.into(), shown_state(item).into(), node(report).into(), addresses(report).into()]
     };
     let rows: Vec<Vec<Value>> = items.iter().map(row).collect();
     out.fitted_table("services", &[out.name("name", "service"), "state", "node", "addresses"], &rows)
@@ -33,11 +35,12 @@ pub(super) fn show_definitions(out: &mut Printer<impl Write>, items: &[Item]) ->
     } else if items.is_empty() {
         out.field("services", "none")?;
     }
-    for Item { report, options, .. } in items {
+    for item @ Item { report, options, .. } in items {
         let definition = &report.service.definition;
         let name = &definition.name;
         out.headed_section(name, name)?;
-        out.field("state", state(report))?;
+        out.field("state", shown_state(item))?;
+        out.field_if("ready", item.is_unmanaged.then_some(report.phase == Phase::Running))?;
         out.field("node", node(report))?;
         out.field("addresses", Words { words: &addresses(report), if_empty: "none" })?;
         out.field("nodes", Words { words: &definition.nodes, if_empty: "all" })?;

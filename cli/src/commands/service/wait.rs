@@ -37,12 +37,40 @@ pub(crate) fn until_placed(daemon: &Daemon, names: &[&String]) -> anyhow::Result
     Ok(overview)
 }
 
-/// Fails if one of the services called `names` has failed on all nodes or fails an edited check, and prints their other
-/// problems.
+/// Fails unless the service called `name` runs after its restart, on the node that had it `before`. The same holds for
+/// the services of its group that were running.
+pub(super) fn require_return(before: &Overview, after: &Overview, name: &str) -> anyhow::Result<()> {
+    let Some(named) = report::find(before, name) else { return Ok(()) };
+    let ran_with_it = |item: &&Item| {
+        *item != named && item.start_order.0 == named.start_order.0 && item.report.phase == Phase::Running
+    };
+    for old in [named].into_iter().chain(before.services.iter().filter(ran_with_it)) {
+        let name = &old.report.service.definition.name;
+        let new = report::find(after, name).with_context(|| format!("service {name} was removed meanwhile"))?;
+        let owner = report::node(&old.report);
+        if new.report.phase == Phase::Running && (owner.is_none() || new.report.node == old.report.node) {
+            continue;
+        }
+        let on = |node: Option<String>| node.map(|node| format!(" on {node}")).unwrap_or_default();
+        let state = report::shown_state(new);
+        let causes: String = report::failures(new).iter().map(|failure| format!("; {failure}")).collect();
+        bail!(
+            "service {name} did not come back{}{causes}. It is {state}{}; see 'lunfs status'",
+            on(owner),
+            on(report::node(&new.report))
+        );
+    }
+    Ok(())
+}
+
+/// Fails if one of the services called `names` has failed on all nodes, fails an edited check, or has ended while
+/// unmanaged. Prints their other problems.
 pub(super) fn report_problems(daemon: &Daemon, overview: &Overview, names: &[&String]) -> anyhow::Result<()> {
     for item in names.iter().filter_map(|name| report::find(overview, name)) {
         match report::problem(item, overview, &report::mount_point(daemon)) {
-            Some((_, detail)) if item.report.phase == Phase::Failed || item.is_unverified => bail!("{detail}"),
+            Some((_, detail)) if item.report.phase == Phase::Failed || item.is_unverified || item.is_unmanaged => {
+                bail!("{detail}")
+            }
             Some((_, detail)) => review::warn(&detail),
             None => {}
         }
@@ -66,8 +94,9 @@ fn until_running(daemon: &Daemon, name: &str, deadline: Instant) -> anyhow::Resu
         if !report.is_current || report.target.is_some() || report.node.is_some() || awaits_reply {
             progressed = Instant::now();
         }
-        let is_placed = report.is_current && report.phase == Phase::Running && report.node == report.target;
-        let awaits_check = item.is_unverified && started.elapsed() < NEW_CHECK_TIMEOUT;
+        let is_on_target = report.phase == Phase::Running && report.node == report.target;
+        let is_placed = report.is_current && (is_on_target || item.is_unmanaged);
+        let awaits_check = item.is_unverified && !item.is_unmanaged && started.elapsed() < NEW_CHECK_TIMEOUT;
         if is_placed && !awaits_check && !awaits_reply || progressed.elapsed() >= SETTLE {
             return Ok(overview);
         }
@@ -86,7 +115,7 @@ fn until_running(daemon: &Daemon, name: &str, deadline: Instant) -> anyhow::Resu
         let awaited = if awaits_check || is_starting && report.service.definition.check.is_some() {
             format!("the health check of service {name} to pass")
         } else {
-            format!("service {name}, which is {}", report::state(report))
+            format!("service {name}, which is {}", report::shown_state(item))
         };
         if started.elapsed() >= client::NOTICE_AFTER && notice != awaited {
             eprintln!("lunfs service: waiting for {awaited}");
