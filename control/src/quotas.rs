@@ -1,4 +1,4 @@
-//! The usage of quotas, for the metrics.
+//! The usage of quotas, for the metrics and for `lunfs status`.
 
 use serde::{Deserialize, Serialize};
 
@@ -17,7 +17,7 @@ pub struct QuotaUsage {
     pub kind: String,
     /// As in `lunfs quota report`.
     pub id: u32,
-    /// As of each node's last update of the quota file.
+    /// As of each peer's last update of the quota file.
     pub used_bytes: u64,
     pub limit_bytes: u64,
 }

@@ -118,7 +118,7 @@ pub async fn next(volume: &Volume, from: QuotaId) -> Result<Option<Quota>, FsErr
 }
 
 /// The quotas that have a limit and are accounted on this mount, among the first `records_max` records of the quota
-/// file. Their usage lacks the changes that nodes have not written there yet.
+/// file. Their usage lacks the changes that peers have not written there yet.
 pub(crate) async fn recorded_limits(volume: &Volume, records_max: usize) -> Result<Vec<Quota>, FsError> {
     /// The glock is released after this many records, so that a peer's update need not wait for the whole scan.
     const BATCH: usize = 256;
@@ -141,7 +141,9 @@ pub(crate) async fn recorded_limits(volume: &Volume, records_max: usize) -> Resu
             };
             index = file::index_of(id) + 1;
             if limit_blocks > 0 && (id.is_directory() || volume.quotas.mode().accounts()) {
-                found.push(Quota { id, limit_blocks, warn_blocks, used_blocks: value_blocks.try_into().unwrap_or(0) });
+                let pending = volume.quotas.accounts.lock().record(id).map_or(0, |(_, change)| change);
+                let used_blocks = value_blocks.saturating_add(pending).try_into().unwrap_or(0);
+                found.push(Quota { id, limit_blocks, warn_blocks, used_blocks });
             }
         }
     }

@@ -1,4 +1,4 @@
-//! Reads the usage of the fullest quotas, for the metrics.
+//! Reads the usage of the fullest quotas, for the metrics and for `lunfs status`.
 
 use std::sync::Arc;
 

@@ -3,6 +3,7 @@
 pub mod disk;
 pub mod faults;
 pub mod mount;
+mod quotas;
 mod roster;
 pub mod services;
 pub(crate) mod symptoms;

@@ -13,7 +13,7 @@ use serde_json::Value;
 use support::shell;
 
 use super::services::Services;
-use super::{Health, Problem, add_faults, faults, roster, symptoms};
+use super::{Health, Problem, add_faults, faults, quotas, roster, symptoms};
 use crate::text::escape;
 
 /// The replies of a daemon to the status requests.
@@ -55,6 +55,18 @@ pub fn ask(daemon: &Daemon) -> Result<Replies, String> {
     services.symptoms = symptoms;
     let faults = faults.filter(|_| report.is_ok());
     Ok(Replies { report, services, fencing, faults, roster })
+}
+
+/// As [`ask`], and also finds the full quotas. That scans the quota file, which is too costly for each refresh of the
+/// status page.
+#[doc(hidden)]
+pub fn ask_with_quotas(daemon: &Daemon) -> Result<Replies, String> {
+    std::thread::scope(|scope| {
+        let full = scope.spawn(|| quotas::full(daemon));
+        let mut replies = ask(daemon)?;
+        replies.services.full_quotas = full.join().unwrap_or_default();
+        Ok(replies)
+    })
 }
 
 /// A daemon's reply: its nodes, `None` if the volume has no cluster area, or the text of an error.
@@ -103,7 +115,13 @@ pub fn assess(place: &str, device: &Path, replies: &Replies) -> (Vec<Problem>, S
     } else {
         String::new()
     };
-    (problems, healthy + &remark)
+    let remarks: String = services
+        .remark()
+        .into_iter()
+        .chain(quotas::remark(&services.full_quotas))
+        .map(|remark| format!("; {remark}"))
+        .collect();
+    (problems, healthy + &remark + &remarks)
 }
 
 /// The warnings about methods that can corrupt the volume or cover only some failures, escaped. The operator has chosen
@@ -111,6 +129,13 @@ pub fn assess(place: &str, device: &Path, replies: &Replies) -> (Vec<Problem>, S
 pub fn fencing_warnings(fencing: &FenceReport) -> Vec<String> {
     let warnings = fencing.warnings.iter().filter(|it| it.contains(IS_UNSAFE) || it.contains(WAITS_FOR_REBOOT));
     warnings.map(|warning| escape(warning.as_bytes())).collect()
+}
+
+/// The warning about full quotas, after [`ask_with_quotas`].
+#[doc(hidden)]
+#[must_use]
+pub fn quota_warnings(replies: &Replies, place: &str) -> Vec<String> {
+    quotas::warning(&replies.services.full_quotas, place).into_iter().collect()
 }
 
 /// A warning for each node that a service lists although it is neither mounted nor offline, as after a typing error.

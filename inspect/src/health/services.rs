@@ -1,5 +1,6 @@
 //! The state and the problems of services.
 
+use control::quotas::QuotaUsage;
 use control::symptoms::{LastScrub, Memory, Symptoms};
 use mounts::client::{ControlError, Daemon};
 use rustix::io::Errno;
@@ -17,6 +18,8 @@ pub struct Services {
     /// The symptoms that affect all programs on the node, whether or not they are services. They are here because
     /// `Replies` cannot gain a field: other crates construct it.
     pub(super) symptoms: Symptoms,
+    /// The quotas that are at their limit. They are here for the same reason.
+    pub(super) full_quotas: Vec<QuotaUsage>,
 }
 
 impl Services {

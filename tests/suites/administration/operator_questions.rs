@@ -108,6 +108,61 @@ fn quota_paths_are_not_misread_and_limits_are_metrics_and_can_be_restored() {
 }
 
 #[test]
+fn a_refused_remount_does_not_print_the_password_of_an_agent() {
+    isolated(
+        "ask-remount",
+        r##"
+        node a
+        remount() { lunfs mount volume.img a -o 'remount,fence="agent:fence_pve,password=hidden"'; }
+        fails "cannot be changed by a remount" remount
+        lacks hidden remount
+        lunfs umount a
+        "##,
+    );
+}
+
+#[test]
+fn a_full_quota_is_a_warning_on_every_node() {
+    isolated(
+        "ask-full-quota",
+        r##"
+        node a
+        node b
+        mkdir a/www
+        lunfs quota a set --dir "$here/a/www" --limit 4M
+        lacks "quota is full" lunfs status a
+        fails "quota exceeded" dd if=/dev/zero of=a/www/big bs=1M count=8 conv=fsync
+        says "HEALTHY, 2 nodes; 1 quota is full" lunfs status --check a
+        soon says "1 quota is full: dir [0-9]+.*EDQUOT" lunfs status b
+        rm a/www/big
+        soon lacks "quota is full" lunfs status a
+        soon lacks "quota is full" lunfs status b
+        lunfs umount a
+        lunfs umount b
+        "##,
+    );
+}
+
+#[test]
+fn fstab_with_cr_line_ends_is_reported_and_no_message_has_a_control_sequence() {
+    isolated(
+        "ask-cr",
+        r##"
+        printf '# volumes\r%s /mydata lunfs _netdev 0 2\r' "$here/volume.img" > fstab
+        fails "line 1 has CR line ends" lunfs doctor
+        fails "line 1 has CR line ends" lunfs doctor volume.img
+        says "line 1 has CR line ends" lunfs report volume.img
+        : > fstab
+        node a
+        mkdir a/$'\e[2J'
+        says '\\u\{1b\}' lunfs sync a/$'\e[2J'
+        fails '\\u\{1b\}' lunfs sync a/$'\e[2J'/missing
+        lunfs umount a
+        "##,
+    );
+}
+
+#[test]
 fn every_node_knows_the_last_scrub_and_the_timer_skips_a_recent_one() {
     isolated("ask-scrub", include_str!("operator_questions/scrub.sh"));
 }

@@ -12,7 +12,7 @@ use std::time::Duration;
 use clap::Args;
 use fuse_mount::mount::{leftover, target};
 use inspect::health::disk::DiskStatus;
-use inspect::health::mount::{Replies, ask, failure, hung, no_daemon};
+use inspect::health::mount::{Replies, ask_with_quotas, failure, hung, no_daemon};
 use monitor::Health;
 use mounts::client::{Daemon, ResolvedSpec};
 use mounts::mountinfo::Mount;
@@ -42,7 +42,7 @@ const DAEMON_MAX: Duration = Duration::from_secs(9);
 /// again yet. UNKNOWN: the daemon did not report its status within 9 s.
 ///
 /// A node that has failed or unmounted stays listed as offline until it returns or 'lunfs forget' drops it. Only one that
-/// has failed is a problem.
+/// has failed is a problem. A full quota and an unmanaged service are warnings, which leave the health as it is.
 ///
 /// --json has further details, such as the ID, the journal and the heartbeat age of each node.
 ///
@@ -115,7 +115,7 @@ impl Status {
 
 /// Where the status of a volume comes from.
 enum Source {
-    /// The error is that of [`ask`].
+    /// The error is that of [`ask_with_quotas`].
     Daemon(Daemon, Result<Box<Replies>, String>),
     /// A daemon that has not replied in time.
     Hung(Daemon),
@@ -142,7 +142,7 @@ impl Source {
 
     fn ask(daemon: Daemon) -> Self {
         let daemon = daemon.with_time_limit(DAEMON_MAX);
-        match ask(&daemon) {
+        match ask_with_quotas(&daemon) {
             Ok(Replies { report: Err(_), .. }) if daemon.is_overdue() => Self::Hung(daemon),
             replies => Self::Daemon(daemon, replies.map(Box::new)),
         }

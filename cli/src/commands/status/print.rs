@@ -11,7 +11,7 @@ use fuse_mount::control::symptoms::{LastScrub, Memory};
 use fuse_mount::control::{Fencing, NodeState, NodeStatus, Nodes};
 use inspect::cluster_area;
 use inspect::health::disk::DiskStatus;
-use inspect::health::mount::{Replies, assess, fencing_warnings, state_words, unknown_node_warnings};
+use inspect::health::mount::{Replies, assess, fencing_warnings, quota_warnings, state_words, unknown_node_warnings};
 use inspect::health::{Problem, summarize};
 use inspect::presence::Presence;
 use inspect::text::date;
@@ -20,7 +20,7 @@ use serde_json::Value;
 use support::shell;
 
 use crate::commands::scrub;
-use crate::commands::service::report::show_owners;
+use crate::commands::service::report::{maintenance_warnings, show_owners};
 use crate::output::{Explained, Printer, Show, Worded, escape, human_bytes};
 
 pub(super) fn show_mount(
@@ -31,7 +31,8 @@ pub(super) fn show_mount(
 ) -> io::Result<Health> {
     let Replies { report, services, fencing, faults, roster } = replies;
     let location = escape(mounted_on.as_os_str().as_encoded_bytes());
-    let (problems, healthy) = assess(&shell::word(mounted_on), device, replies);
+    let place = shell::word(mounted_on);
+    let (problems, healthy) = assess(&place, device, replies);
     headline(out, &location, &problems, &healthy)?;
     let nodes = report.as_ref().ok().and_then(Option::as_ref);
     nodes.map_or(Ok(()), |nodes| show_nodes(out, nodes, roster))?;
@@ -39,7 +40,10 @@ pub(super) fn show_mount(
         show_owners(out, &services.overview.services)?;
     }
     faults.iter().try_for_each(|faults| show_faults(out, "faults", faults))?;
-    let warnings = [unknown_node_warnings(replies), fencing_warnings(fencing)].concat();
+    let maintenance = maintenance_warnings(&services.overview, &place);
+    let warnings =
+        [maintenance, quota_warnings(replies, &place), unknown_node_warnings(replies), fencing_warnings(fencing)]
+            .concat();
     if !warnings.is_empty() || out.is_json() {
         out.lines("warnings", warnings.into_iter())?;
     }
