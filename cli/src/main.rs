@@ -13,6 +13,7 @@ mod output;
 mod resolver;
 mod systemd;
 mod waiting;
+mod wrapping;
 
 fn main() -> std::process::ExitCode {
     #[cfg(target_env = "gnu")]

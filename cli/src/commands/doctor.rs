@@ -9,15 +9,20 @@ use fuse_mount::error::one_line;
 use fuse_mount::mount::leftover;
 use fuse_mount::mount::options::Options;
 use inspect::doctor::{Finding, Verdict, examine_host, examine_with};
+use monitor::Part;
 use mounts::client::ResolvedSpec;
 
 use super::monitor::companion;
 use super::{Command, Run};
 use crate::host_volumes;
 use crate::output::{Format, Printer, escape};
+use crate::wrapping::fill;
 
 /// The entry of this command in `COMMANDS`.
 pub(crate) const COMMAND: Command = Command::new::<Doctor>("doctor");
+
+/// The printer indents a finding by up to two levels: below its volume, and below the word `findings`.
+const FINDINGS_INDENT: usize = 4;
 
 /// Check network, disk, fencing, identities, clocks, fstab and kernel, and list the faults on record
 ///
@@ -103,10 +108,32 @@ fn show(out: &mut Printer, findings: &[Finding]) -> io::Result<bool> {
         }
         return out.end().map(|()| is_well);
     }
-    let lines = findings.iter().flat_map(|Finding { check, verdict, detail, remedy, items, .. }| {
-        let word = if remedy.is_some() { verdict.word().to_uppercase() } else { verdict.word().to_owned() };
-        let rest = remedy.iter().chain(items).map(|line| format!("{:19}{line}", ""));
-        std::iter::once(format!("{word:8} {check:9} {detail}")).chain(rest)
-    });
-    out.lines("findings", lines).map(|()| is_well)
+    // A file or a pipe gets each text in one line.
+    let screen = rustix::termios::tcgetwinsize(io::stdout()).ok().filter(|size| size.ws_col > 0);
+    let columns = screen.map(|size| usize::from(size.ws_col).saturating_sub(FINDINGS_INDENT));
+    out.lines("findings", findings.iter().flat_map(|finding| lines_of(finding, columns))).map(|()| is_well)
+}
+
+/// Lays a finding out in `columns`, if given. A command then gets an unbroken line, so that it can be copied.
+fn lines_of(finding: &Finding, columns: Option<usize>) -> Vec<String> {
+    let Finding { check, verdict, detail, remedy, items, .. } = finding;
+    let word = if remedy.is_some() { verdict.word().to_uppercase() } else { verdict.word().to_owned() };
+    let heading = format!("{word:8} {check:9} ");
+    let indent = " ".repeat(heading.len());
+    let mut lines = Vec::new();
+    let mut start = &heading;
+    for text in std::iter::once(detail).chain(remedy).chain(items) {
+        let parts = if columns.is_some() { Part::all(text) } else { vec![Part::Prose(text.clone())] };
+        for part in parts {
+            match part {
+                Part::Command(command) => lines.push(format!("{start}  {command}")),
+                Part::Prose(prose) => {
+                    fill(&mut lines, format!("{start}{prose}"), &indent, columns.unwrap_or(usize::MAX))
+                }
+                _ => {}
+            }
+            start = &indent;
+        }
+    }
+    lines
 }

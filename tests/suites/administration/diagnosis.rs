@@ -292,6 +292,23 @@ fn doctor_passes_a_healthy_mount_and_refuses_other_files() {
 }
 
 #[test]
+fn doctor_breaks_its_lines_between_words_only_on_a_terminal() {
+    const COLUMNS: usize = 50;
+    let machines = Machines::new("doctor-terminal", 1);
+    let doctor = format!("{} doctor {}", need::lunfs().display(), machines.volume.image().display());
+    let findings = |text: String| text.split_once("findings:").unwrap().1.to_owned();
+    let piped = findings(run("sh", ["-c", &doctor]).stdout);
+    let shown = findings(run("script", ["-qc", &format!("stty cols {COLUMNS}; {doctor}"), "/dev/null"]).stdout);
+    // A command stays whole, however long it is.
+    let is_too_long = |line: &str| line.len() > COLUMNS && !line.trim_start().starts_with("lunfs ");
+    assert!(piped.lines().any(is_too_long), "{piped}");
+    assert!(!shown.lines().any(is_too_long), "{shown}");
+    let words = |text: &str| text.split_whitespace().map(|word| word.trim_end_matches('.').to_owned()).collect();
+    let [piped, shown]: [Vec<String>; 2] = [words(&piped), words(&shown)];
+    assert_eq!(piped, shown);
+}
+
+#[test]
 fn doctor_warns_of_an_fstab_line_that_would_not_survive_a_slow_takeover() {
     let machines = Machines::new("doctor-fstab", 1);
     let (image, fstab) = (machines.volume.image(), machines.scratch.path("fstab"));

@@ -1,13 +1,10 @@
 //! Lays the text of `lunfs status` out for a terminal, so that health, remedies, nodes and services fit on one screen.
 
 use monitor::{Health, Part};
-use ratatui::text::Span;
+
+use crate::wrapping::{fill, width};
 
 const FIRST_DETAIL: &str = "  fencing:";
-
-fn width(text: &str) -> usize {
-    Span::raw(text).width()
-}
 
 /// Breaks the lines of `text` between words. A command gets a line of its own, which is never broken, so that it can be
 /// copied. A node keeps one line, and loses the addresses that do not fit.
@@ -41,18 +38,6 @@ pub(super) fn wrap(text: &str, columns: usize) -> Vec<String> {
         }
     }
     lines
-}
-
-/// Adds `text` as lines of at most `columns`, unless a word is longer. Those after the first start with `indent`.
-fn fill(lines: &mut Vec<String>, text: String, indent: &str, columns: usize) {
-    let mut line = String::new();
-    for word in text.split_inclusive(' ') {
-        if width(&line) + width(word.trim_end()) > columns && line.len() > indent.len() {
-            lines.push(std::mem::replace(&mut line, indent.to_owned()).trim_end().to_owned());
-        }
-        line.push_str(word);
-    }
-    lines.push(line);
 }
 
 /// Drops words from the last column of a row until it fits, but keeps the first of them.
