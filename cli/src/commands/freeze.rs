@@ -17,7 +17,11 @@ pub(crate) const COMMAND: Command = Command::new::<Freeze>("freeze");
 /// Flush a volume to disk and block writes until 'lunfs thaw'
 ///
 /// Use it to take a snapshot or copy of the device; the files in the copy are in the same state as after a clean
-/// unmount. Reads continue while the volume is frozen.
+/// unmount.
+///
+/// Reads continue while the volume is frozen, with exceptions on a node that writes. Page faults, and reads through
+/// descriptors that already used the page cache, block if that node has the file open for reading and writing. Listings
+/// and uncached lookups block behind that node's change to the directory. Take backups on a node that does not write.
 ///
 /// The copy still lists the nodes that had the original mounted. Mount it read-only, or first confirm that none of them
 /// uses the copy: lunfs evict COPY NODE... --confirm-dead
