@@ -18,6 +18,8 @@ PROGRAM = "lunfs"
 SEPARATE = {"csi": "csi_driver"}
 # The files outside their packages that suites read or run. `src` stands for the unit tests.
 INPUTS = {
+    "README.md": "manual",
+    "docs": "manual",
     "docs/internals/membership.md": "src",
     "docs/manual/administration.md": "diagnosis",
     "docs/manual/database.md": "service_database",
@@ -28,6 +30,7 @@ INPUTS = {
     "packaging": "csi_driver demo fence_command incidents install monitoring packages service_database service_units",
     "tests/bench/slow-disk.c": "incidents",
     "tests/machines": "incidents",
+    "tests/machines/manual": "manual",
     "tests/runner/build-release": "compatibility csi_driver key_rotation service_upgrade",
     "tests/sim/src/fuse/trace_table.rs": "kernel_traces",
     "tests/sim/traces.txt": "fuse_simulation kernel_traces",

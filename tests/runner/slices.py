@@ -50,6 +50,7 @@ TESTS = {
     "files-programs": "programs",
     "corruption-checker": "check_fsck check_memory check_rules damaged scrub_rules",
     "corruption-repair": "format_golden fsck_command metadata_images repair scrub",
+    "manual": "manual",
     "releases": "compatibility install packages service_upgrade",
 }
 # The suites on mounts of these slices run a second time, on the I/O path of older kernels.

@@ -48,6 +48,7 @@ TEST_PACKAGES = {
         "ganesha.nfsd": "nfs-ganesha-vfs",
         "podman": "podman",
     },
+    "manual": {"/lib/systemd/systemd": "systemd", "/usr/lib/postgresql/*/bin/initdb": "postgresql"},
     "monitoring": {"tmux": "tmux"},
     "monitoring.*(page_shows|a_loss_shows)": {"chromium": "chromium"},
     "monitoring.*prometheus": {"prometheus": "prometheus", "promtool": "prometheus"},

@@ -13,6 +13,7 @@ mod diagnosis;
 mod inspection;
 mod journal_log;
 mod label_and_trim;
+mod manual;
 mod monitoring;
 mod mount_options;
 mod operator_questions;
