@@ -7,7 +7,7 @@ line is "N passed, N failed, N skipped".
 A NAME is a suite, which is a file in a folder of tests/suites or in the `tests` folder of a package, without `.rs`
 (kill, crash, operations, ...); the name of one test function; SUITE::TEXT for the tests of a suite whose names contain
 TEXT; or one of:
-  links        links in the documentation
+  links        links in the documentation, and its length
   lint         rustfmt, shellcheck, ruff, mypy, terms, the tests of this runner, cargo-deny, and a build with clippy
   doc          the examples in the documentation
   api          the public Rust API against the releases, and rustdoc's warnings
