@@ -101,11 +101,11 @@ const fn not_started(detail: String) -> End {
     End::Failed(Cause::Start, detail)
 }
 
-/// Who restarts the unit.
+/// Whether lunfs restarts the unit.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Mode {
     Managed,
-    /// The operator does. The supervisor still holds the addresses, and kills the unit at the deadline.
+    /// Only the operator restarts it. The supervisor still holds the addresses, and kills the unit at the deadline.
     Unmanaged,
     /// The operator has handed the service back, and its state is not known yet.
     Resuming,
