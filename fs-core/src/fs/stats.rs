@@ -53,6 +53,20 @@ impl Fs {
         Name::inode(self.volume.statfs_file)
     }
 
+    /// Names the system file of a glock for reports, if it is one that nodes take turns with. It has no path.
+    #[doc(hidden)]
+    pub fn system_file_of_lock(&self, name: Name) -> Option<&'static str> {
+        let volume = &self.volume;
+        let files = [
+            (Some(volume.statfs_file), "statfs file"),
+            (volume.quotas.file, "quota file"),
+            (Some(volume.rindex), "resource group index"),
+            (Some(volume.superblock.master), "master directory"),
+        ];
+        let (_, title) = files.into_iter().find(|(ino, _)| ino.map(Name::inode) == Some(name))?;
+        Some(title)
+    }
+
     /// The mode in which this node holds a glock.
     pub fn lock_mode(&self, name: Name) -> Mode {
         let held = [Mode::Exclusive, Mode::Shared].into_iter().find(|mode| self.volume.glocks.has(name, *mode));

@@ -27,7 +27,7 @@ const GLOCK_TIMEOUT: Duration = Duration::from_secs(2);
 pub struct Quotas {
     pub(super) mode: QuotaMode,
     /// The quota file; `None` on a corrupt volume, which can be mounted without quotas.
-    pub(super) file: Option<InodeNo>,
+    pub(crate) file: Option<InodeNo>,
     pub(super) change_file: InodeNo,
     /// This node's change file. A mount without user and group quotas opens it when it meets a directory quota.
     pub(super) changes: OnceLock<ChangeFile>,

@@ -138,8 +138,7 @@ fn is_notable(lock: &ContendedLock) -> bool {
 
 fn blank_entry(fs: &Fs, name: Name) -> ContendedLock {
     let kind = match name.kind {
-        Kind::Inode if name == fs.statfs_lock() => "statfs file",
-        Kind::Inode | Kind::Iopen => "inode",
+        Kind::Inode | Kind::Iopen => fs.system_file_of_lock(name).unwrap_or("inode"),
         Kind::Rgrp => "resource group",
         Kind::Journal => "journal",
         Kind::Quota => "quota",
