@@ -142,7 +142,17 @@ impl Catalog {
                 service.enabled = true;
                 service.reset_at = revision;
             }
-            Edit::Change(Change::Disable(name)) => self.find(name)?.enabled = false,
+            Edit::Change(Change::Disable(name)) => {
+                // The dependent would stop too, and neither `manage` nor `enable` could then start it.
+                let needs_it = |it: &&Service| self.is_unmanaged(it) && self.options(it).after.contains(name);
+                if let Some(dependent) = self.services.iter().find(needs_it) {
+                    let dependent = &dependent.definition.name;
+                    return Err(Invalid(format!(
+                        "service {dependent} is unmanaged and needs {name}; disable it first"
+                    )));
+                }
+                self.find(name)?.enabled = false;
+            }
             Edit::Change(Change::Move { name, node }) => {
                 require!(self.find(name)?.enabled, "service {name} is disabled; enable it first");
                 require!(!self.standby.contains(node), "node {node} is in standby; run 'lunfs unstandby' first");

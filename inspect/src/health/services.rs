@@ -113,11 +113,12 @@ pub const fn state(report: &Report) -> &'static str {
     }
 }
 
-/// As [`state`], but also knows whether the service is unmanaged.
+/// As [`state`], but also knows whether the service is unmanaged. One that has lost its supervisor counts as stopped,
+/// so that the alert for a service that is down fires.
 #[doc(hidden)]
 #[must_use]
 pub const fn shown_state(item: &Item) -> &'static str {
-    if item.is_unmanaged && !is_unknown(&item.report) { "unmanaged" } else { state(&item.report) }
+    if item.is_unmanaged && is_supervised(&item.report) { "unmanaged" } else { state(&item.report) }
 }
 
 /// Whether a supervisor exists. Without one, systemd skips each start of the unit.

@@ -256,6 +256,14 @@ impl Admin {
             let older = quoted(older);
             return Err(format!("a space in a user or group needs lunfs 0.3.0; upgrade {older}, or give the ID").into());
         }
+        // Any manager may end a handover, and an older one would then store the unmanaged services as disabled.
+        if let Some(name) = catalog.unmanaged.first().filter(|_| !catalog.handover.is_empty())
+            && let Some(older) = self.store.node.members_before_0_5().first()
+        {
+            let older = quoted(older);
+            let remedy = format!("Upgrade {older}, or run 'lunfs service manage' first");
+            return Err(format!("service {name} is unmanaged; nothing was changed. {remedy}").into());
+        }
         let older = self.store.node.older_members();
         if older.is_empty() || catalog.is_basic() {
             return Ok(catalog);

@@ -153,7 +153,7 @@ impl Supervisor {
             self.processes.poll(checker.as_ref().and_then(Checker::process))?;
             let interval = if is_ready || started.elapsed() > UNIT_POLL { UNIT_POLL } else { TICK };
             if let Some(watch) = watch.as_mut().filter(|_| unit_polled.is_none_or(|at| at.elapsed() >= interval)) {
-                is_running = self.poll_unit(watch, mode)?;
+                is_running = self.poll_unit(watch, mode)?.unwrap_or(is_running);
                 unit_polled = Some(Instant::now());
             }
             let passes = if checker.is_some() { checked == Some(Ok(())) } else { started.elapsed() >= READY_AFTER };
@@ -210,12 +210,13 @@ impl Supervisor {
         watch?.map_err(not_started)
     }
 
-    /// Returns whether the unit is running. Unless it is unmanaged, a unit that is not ends the service.
-    fn poll_unit(&mut self, watch: &mut Watch, mode: Mode) -> Result<bool, End> {
-        let Some(unit) = &mut self.unit else { return Ok(true) };
+    /// Returns whether the unit is running, if systemd has replied. Unless it is unmanaged, a unit that is not running
+    /// ends the service.
+    fn poll_unit(&mut self, watch: &mut Watch, mode: Mode) -> Result<Option<bool>, End> {
+        let Some(unit) = &mut self.unit else { return Ok(None) };
         let before = unit.clone();
         let wait = &mut |time| self.guard.wait(time);
-        let Polled { processes, failure } = unit.poll(watch, wait)?;
+        let Some(Polled { processes, failure }) = unit.poll(watch, wait)? else { return Ok(None) };
         self.processes.arm_tripwires(processes);
         let is_running = match (failure, mode) {
             (None, _) => true,
@@ -230,7 +231,7 @@ impl Supervisor {
         if *unit != before {
             self.guard.link.report(&Report::Unit(Box::new(unit.clone())));
         }
-        Ok(is_running)
+        Ok(Some(is_running))
     }
 
     /// Asks the program to exit. Returns an error at the stop timeout. The addresses stay meanwhile.

@@ -37,7 +37,6 @@ const WARN_EVERY: Duration = Duration::from_secs(60);
 const KILLED_TYPES: [&str; 3] = [".service", ".socket", ".scope"];
 
 /// The result of [`Unit::poll`].
-#[derive(Default)]
 pub(crate) struct Polled {
     /// The processes of the members, as far as they are known.
     pub(crate) processes: Vec<Pid>,
@@ -181,9 +180,11 @@ impl Unit {
         Ok(format!("unit {} has no process, and neither has a unit that stops with it; {remedy}", self.name))
     }
 
-    pub(crate) fn poll<E>(&mut self, watch: &mut Watch, wait: Wait<'_, E>) -> Result<Polled, E> {
-        let Ok(members) = self.survey(wait)? else { return Ok(Polled::default()) };
-        Ok(Polled { processes: members.iter().flat_map(State::processes).collect(), failure: watch.failure(&members) })
+    /// `None`: systemd has not replied.
+    pub(crate) fn poll<E>(&mut self, watch: &mut Watch, wait: Wait<'_, E>) -> Result<Option<Polled>, E> {
+        let Ok(members) = self.survey(wait)? else { return Ok(None) };
+        let processes = members.iter().flat_map(State::processes).collect();
+        Ok(Some(Polled { processes, failure: watch.failure(&members) }))
     }
 
     pub(crate) fn is_host_stopping<E>(&self, wait: Wait<'_, E>) -> Result<bool, E> {

@@ -60,6 +60,7 @@ fn the_operator_stops_and_starts_an_unmanaged_unit_on_its_owner_only() {
     for refused in [
         cluster.service(1, "move", &["web", "n2"]),
         cluster.service(1, "rm", &["web"]),
+        cluster.service(1, "disable", &["db"]),
         cluster.run(1, &["lunfs", "standby", &cluster.dir(), "n1"]),
     ] {
         assert!(refused.status_is(&[1]).stderr.contains("is unmanaged"));
@@ -111,6 +112,7 @@ fn an_unmanaged_unit_ends_with_its_owners_daemon_and_starts_nowhere_until_the_ha
         until("status reports that, and nothing else", WAIT_MAX, || {
             status(&cluster, 1).contains("DEGRADED, service db is unmanaged and not running\n")
         });
+        assert_eq!(cluster.report(1, "db")["state"], "stopped");
         (0..2).for_each(|node| assert_start_is_skipped(&cluster, node));
         assert_eq!(starts(&cluster), before);
         assert!(cluster.service(1, "manage", &["db"]).ok().stdout.contains("running"));

@@ -182,9 +182,12 @@ fn a_node_of_0_4_blocks_unmanage_and_never_starts_a_service_that_is_unmanaged() 
     let arguments = ["app", "--nodes", "node1,node0", "--", "sh", "-c", script, log.to_str().unwrap()];
     service(new, "add", &cluster.dir(0), &arguments).ok();
     service(new, "unmanage", &cluster.dir(0), &["app"]).ok();
+    service(new, "add", &cluster.dir(0), &["other", "--", "sleep", "600"]).ok();
 
     // The old node has the higher priority.
     mount_old(&mut cluster);
+    // It could end the handover of a removal, and would then rewrite the catalog.
+    assert!(service(new, "rm", &cluster.dir(0), &["other"]).status_is(&[1]).stderr.contains("app is unmanaged"));
     let listed = service(&old, "list", &cluster.dir(1), &[]).ok().stdout;
     assert!(listed.contains("running") && listed.contains("node0") && !listed.contains("problems"), "{listed}");
     cluster.take(0).umount();
