@@ -12,7 +12,7 @@ use std::time::Duration;
 use clap::Args;
 use fuse_mount::mount::{leftover, target};
 use inspect::health::disk::DiskStatus;
-use inspect::health::mount::{Replies, ask_with_quotas, failure, hung, no_daemon};
+use inspect::health::mount::{Replies, ask, ask_with_quotas, failure, hung, no_daemon};
 use monitor::Health;
 use mounts::client::{Daemon, ResolvedSpec};
 use mounts::mountinfo::Mount;
@@ -43,6 +43,7 @@ const DAEMON_MAX: Duration = Duration::from_secs(9);
 ///
 /// A node that has failed or unmounted stays listed as offline until it returns or 'lunfs forget' drops it. Only one that
 /// has failed is a problem. A full quota and an unmanaged service are warnings, which leave the health as it is.
+/// --check and --watch omit the quotas.
 ///
 /// --json has further details, such as the ID, the journal and the heartbeat age of each node.
 ///
@@ -80,11 +81,13 @@ impl Run for Status {
 impl Status {
     /// Returns the exit status without `--check`, and the worst health of any volume.
     fn report(&self, mut out: Printer<impl Write>) -> anyhow::Result<(ExitCode, Option<Health>)> {
+        // Full quotas leave the health as it is, and finding them reads the whole quota file under its glock.
+        let query: Query = if self.check || self.watch { ask } else { ask_with_quotas };
         let mut sources: Vec<Source> = if self.spec.is_empty() {
             let failed = leftover::failing().into_iter().map(Source::Failed);
-            concurrently(Daemon::all(), Source::ask).into_iter().chain(failed).collect()
+            concurrently(Daemon::all(), |daemon| Source::ask(daemon, query)).into_iter().chain(failed).collect()
         } else {
-            concurrently(&self.spec, |spec| Source::of(spec)).into_iter().collect::<Result<_, _>>()?
+            concurrently(&self.spec, |spec| Source::of(spec, query)).into_iter().collect::<Result<_, _>>()?
         };
         for source in sources.iter_mut().filter(|_| self.redact) {
             if let Source::Daemon(_, Ok(replies)) = source {
@@ -113,9 +116,12 @@ impl Status {
     }
 }
 
+/// Asks a daemon for its status.
+type Query = fn(&Daemon) -> Result<Replies, String>;
+
 /// Where the status of a volume comes from.
 enum Source {
-    /// The error is that of [`ask_with_quotas`].
+    /// The error is that of the [`Query`].
     Daemon(Daemon, Result<Box<Replies>, String>),
     /// A daemon that has not replied in time.
     Hung(Daemon),
@@ -125,9 +131,9 @@ enum Source {
 }
 
 impl Source {
-    fn of(spec: &Path) -> anyhow::Result<Self> {
+    fn of(spec: &Path, query: Query) -> anyhow::Result<Self> {
         Ok(match ResolvedSpec::find(spec) {
-            Ok(ResolvedSpec::Mounted(daemon)) => Self::ask(daemon),
+            Ok(ResolvedSpec::Mounted(daemon)) => Self::ask(daemon, query),
             Ok(ResolvedSpec::Device(device)) => {
                 let point = target::resolve(spec).unwrap_or_else(|_| spec.to_owned());
                 match leftover::failing().into_iter().find(|mount| mount.point == point) {
@@ -136,13 +142,13 @@ impl Source {
                 }
             }
             // Fails with the message that all commands use.
-            Err(_) => Self::ask(Daemon::of(spec)?),
+            Err(_) => Self::ask(Daemon::of(spec)?, query),
         })
     }
 
-    fn ask(daemon: Daemon) -> Self {
+    fn ask(daemon: Daemon, query: Query) -> Self {
         let daemon = daemon.with_time_limit(DAEMON_MAX);
-        match ask_with_quotas(&daemon) {
+        match query(&daemon) {
             Ok(Replies { report: Err(_), .. }) if daemon.is_overdue() => Self::Hung(daemon),
             replies => Self::Daemon(daemon, replies.map(Box::new)),
         }
