@@ -151,6 +151,7 @@ impl Refs {
         let Some(held) = inner.held.remove(&ino) else { return };
         shrink(&mut inner.held);
         inner.inherited_paths.remove(&ino);
+        shrink(&mut inner.inherited_paths);
         self.check_count(&mut inner);
         if held.unlinked || !held.needs_iopen {
             inner.iopen_requested.remove(&ino);
@@ -267,6 +268,8 @@ impl Refs {
                 return Some(b"/".to_vec());
             }
             let inner = inner.lock();
+            // A peer may have reused the block of an inherited inode that this mount has not adopted.
+            inner.held.get(&ino)?;
             let mut names = [&[][..]; PATH_DEPTH_MAX + 1];
             let mut first = PATH_DEPTH_MAX;
             while ino != root
