@@ -87,7 +87,7 @@ fn parse_agent(text: &str) -> Result<AgentFence, &'static str> {
         return Err("expected a program name, for example agent:fence_virsh");
     }
     // Messages and logs name the program, so it must not swallow a password.
-    if program.contains('=') {
+    if program.contains('=') && !std::path::Path::new(program).is_file() {
         return Err("expected a comma between the agent's program and its options");
     }
     let mut agent =
