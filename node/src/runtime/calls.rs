@@ -196,7 +196,7 @@ impl Calls {
 
 #[doc(hidden)]
 impl ClusterHandle {
-    /// Answers the inquiries of peers from now on. `handler` must not block.
+    /// Answers the inquiries of peers from now on. `handler` must not wait for a glock, the disk or a peer.
     pub fn answer_inquiries(&self, handler: impl Fn(&[u8]) -> Vec<u8> + Send + Sync + 'static) {
         self.core.locks.calls.inquiry_handler.set(Arc::new(handler)).ok();
     }
