@@ -20,7 +20,10 @@ VARYING = [
     (r"\b[A-Z][a-z]{2} \d\d \d\d:\d\d:\d\d\b", "TIME"),
     # This includes the number in a node's name, because several lists follow the nodes' random slots.
     (r"\d+(\.\d+)*", "N"),
-    (r"\bN [KMG]iB\b", "SIZE"),
+    (r"\bN ([KMG]i)?B\b", "SIZE"),
+    (r"\bN [µm]s\b", "DURATION"),
+    # In `lunfs top`, a contended lock can be on its way, and one or both nodes can be waiting for it.
+    (r"(?m)^(/\S+)  .*nodeN N%.*$", r"\1 HOLDER WAITERS N"),
     # For the same reason, any row of `lunfs fence show` can be the local one.
     (r"(?m)^(  nodeN +N +)(yes|no)\b", r"\1LOCAL"),
 ]

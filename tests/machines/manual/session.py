@@ -10,7 +10,7 @@ from nodes import Node
 from pages import Example, Step, stable_words
 
 # These commands change nothing, and can lag behind the previous step, so they are repeated until their output matches.
-QUERY = re.compile(r"(lunfs (status|events|locks|doctor|fence show|quota \S+ report)|journalctl|df|grep)\b")
+QUERY = re.compile(r"(lunfs (status|top|events|locks|doctor|fence show|quota \S+ report)|journalctl|df|grep)\b")
 # Nodes learn each other's faults within a second, and fencing methods within five.
 SETTLE_SECONDS = 15
 

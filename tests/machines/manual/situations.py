@@ -17,6 +17,10 @@ metadata) printf '<resource-agent><parameter name="plug"/>%s</resource-agent>' \
 status) [ ! -e "/run/off-$plug" ] || exit 2 ;;
 esac
 """
+IMPORTER = r"""#!/usr/bin/perl
+open my $log, ">>", "/mydata/import.log" or die;
+select undef, undef, undef, 0.01 while syswrite $log, "x" x 4096;
+"""
 
 
 def mount(nodes: list[Node], options: str = "_netdev") -> None:
@@ -136,6 +140,28 @@ def administration(session: Session) -> None:
     session.show("troubleshooting.md#programs-hang-and-no-node-has-failed", 2)
 
 
+def maintenance(session: Session) -> None:
+    """The operator stops the unit of a service, and hands it back."""
+    node1, node2, _ = session.nodes
+    node1.start_systemd()
+    node1.write("/run/systemd/system/apache2.service", "[Service]\nExecStart=/bin/sleep infinity\n")
+    fenced_cluster([node1, node2], "_netdev,services")
+    node1.must("lunfs service add /mydata web --nodes node1 --unit apache2")
+    session.show("services.md#maintenance")
+
+
+def contention(session: Session) -> None:
+    """A program appends to the same file on two nodes."""
+    node1, node2, _ = session.nodes
+    fenced_cluster([node1, node2])
+    for node in node1, node2:
+        node.write("/usr/local/sbin/importer", IMPORTER, 0o755)
+        node.start("importer.service", "importer")
+    # The shares in the table of contended files are averages, which take seconds to build up.
+    node1.wait_for("find /mydata/import.log -size +6M | grep .")
+    session.show("monitoring.md#finding-what-slows-a-volume")
+
+
 def corruption(session: Session) -> None:
     """The inode of a file is overwritten with zeroes."""
     node1, node2, _ = session.nodes
@@ -159,4 +185,4 @@ def dead_mount(session: Session) -> None:
     session.show("troubleshooting.md#transport-endpoint-is-not-connected")
 
 
-SITUATIONS = [first_cluster, daemon_crash, failover, administration, corruption, dead_mount]
+SITUATIONS = [first_cluster, daemon_crash, failover, administration, maintenance, contention, corruption, dead_mount]
