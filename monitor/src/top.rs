@@ -296,7 +296,7 @@ mod tests {
     fn any_terminal_size_works_and_a_long_path_keeps_its_end() {
         let (mut snapshot, mut usage) = Collector::start(TestSource::default()).unwrap().snapshot_with_usage();
         usage.programs[0].path = Some(format!("{}/日本語", "/directory".repeat(20)));
-        assert!(super::text(&snapshot, &usage).contains("directory/日本語\n"));
+        assert!(text(&snapshot, &usage).contains("directory/日本語\n"));
         usage.programs[0].path = Some(format!("{}/busy", "/directory".repeat(20)));
         snapshot.locks[0].path = Some(format!("{}/hot", "/directory".repeat(20)));
         let screen = |width, height| {
