@@ -116,6 +116,12 @@ impl ScrubRunner {
         Ok(report)
     }
 
+    /// The bytes that the running scrub has read.
+    pub(super) fn read_bytes(&self) -> Option<u64> {
+        let run = self.slot.lock().latest.clone()?;
+        if run.is_running() { Some(run.scrub.progress().read_bytes) } else { None }
+    }
+
     /// Cancels a running scrub, and refuses new ones.
     pub(super) async fn end(&self) {
         self.slot.lock().is_closed = true;

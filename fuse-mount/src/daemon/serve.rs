@@ -122,7 +122,7 @@ impl ActiveMount {
         let roster = events.map(|events| Arc::clone(&events.roster));
         let scrubber = Arc::new(ScrubRunner::new(volume, faults.clone(), roster.clone()));
         let lock_lister = LockLister::new(volume);
-        let usage = UsageMeter::new(&volume.fs, &attached.session.in_flight());
+        let usage = UsageMeter::new(&volume.fs, &attached.session.in_flight(), &scrubber);
         if let Some(cluster) = volume.cluster() {
             super::inquiries::answer(&cluster, &volume.fs, lock_lister.clone(), usage.clone());
         }

@@ -14,6 +14,7 @@ use parking_lot::Mutex;
 
 use super::activity::{exceeds_line, full_path};
 use super::inquiries::{self, Inquiry};
+use super::scrub::ScrubRunner;
 use crate::kernel::accounting::Account;
 use crate::kernel::{FuseNodeId, InFlightRequests};
 
@@ -26,6 +27,8 @@ const PROGRAMS_MAX: usize = 24;
 struct Reading {
     time: Instant,
     disk: Io,
+    /// What a running scrub has read.
+    scrubbed_bytes: Option<u64>,
     usage: Usage,
 }
 
@@ -34,12 +37,18 @@ struct Reading {
 pub(crate) struct UsageMeter {
     fs: Weak<Fs>,
     requests: Weak<InFlightRequests>,
+    scrubber: Weak<ScrubRunner>,
     latest: Arc<Mutex<Option<Reading>>>,
 }
 
 impl UsageMeter {
-    pub(super) fn new(fs: &Arc<Fs>, requests: &Arc<InFlightRequests>) -> Self {
-        Self { fs: Arc::downgrade(fs), requests: Arc::downgrade(requests), latest: Arc::default() }
+    pub(super) fn new(fs: &Arc<Fs>, requests: &Arc<InFlightRequests>, scrubber: &Arc<ScrubRunner>) -> Self {
+        Self {
+            fs: Arc::downgrade(fs),
+            requests: Arc::downgrade(requests),
+            scrubber: Arc::downgrade(scrubber),
+            latest: Arc::default(),
+        }
     }
 
     /// The usage of all nodes. Paths are prefixed with `mount_point`; without one, all names are omitted.
@@ -80,12 +89,18 @@ impl UsageMeter {
         if let Some(reading) = latest.as_ref().filter(|reading| reading.time.elapsed() < INTERVAL_MIN) {
             return reading.usage.clone();
         }
-        let mut reading = Reading { time: Instant::now(), disk: disk_totals(&fs), usage: Usage::default() };
+        let scrubbed_bytes = self.scrubber.upgrade().and_then(|scrubber| scrubber.read_bytes());
+        let mut reading =
+            Reading { time: Instant::now(), disk: disk_totals(&fs), scrubbed_bytes, usage: Usage::default() };
         if let (Some(interval), Some(previous)) = (requests.begin_interval(reading.time), latest.as_ref()) {
             let seconds = (reading.time - previous.time).as_secs_f64();
             let usage = &mut reading.usage;
             usage.disks.push(disk_usage(id, previous.disk, reading.disk, seconds));
             usage.programs = interval.programs.iter().map(|(name, it)| program(&fs, name, it, seconds)).collect();
+            if let Some(bytes) = scrubbed_bytes {
+                let read = bytes.saturating_sub(previous.scrubbed_bytes.unwrap_or(0));
+                usage.programs.push(scrub(&fs, read as f64 / seconds));
+            }
             usage.keep_busiest(PROGRAMS_MAX);
             for program in &mut usage.programs {
                 let path = fs.path_of_lock(Name { kind: Kind::Inode, number: program.inode });
@@ -115,6 +130,16 @@ fn disk_usage(id: String, before: Io, after: Io, seconds: f64) -> DiskUsage {
         disk.seconds = Some(after.time.saturating_sub(before.time).as_secs_f64() / requests);
     }
     disk
+}
+
+/// The row of a scrub. It runs inside the daemon, so without this the node's programs would seem to cause its load.
+fn scrub(fs: &Fs, bytes_per_second: f64) -> Program {
+    let mut program = Program::default();
+    program.name = Some("(scrub)".to_owned());
+    program.bytes = bytes_per_second;
+    "READ".clone_into(&mut program.call);
+    program.inode = fs.root().get();
+    program
 }
 
 fn program(fs: &Fs, name: &str, account: &Account, seconds: f64) -> Program {
