@@ -181,6 +181,8 @@ impl Node for ServiceNode {
                     return Err(FsError::Frozen);
                 }
                 fs.setxattr(root, ATTRIBUTE, &catalog, &SetXattr::default(), Caller::default()).await?;
+                // The change has set the ctime of the root directory, and may have added a block to it.
+                fs.outdate_kernel_cache(root).await;
                 fs.fsync(root).await
             };
             interruptible(Box::new(self.clone()), store).await.map_err(|error| match error {

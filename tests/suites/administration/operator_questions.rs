@@ -115,8 +115,43 @@ fn a_refused_remount_does_not_print_the_password_of_an_agent() {
         node a
         remount() { lunfs mount volume.img a -o 'remount,fence="agent:fence_pve,password=hidden"'; }
         fails "cannot be changed by a remount" remount
-        lacks hidden remount
+        test "${said//hidden}" = "$said"
         lunfs umount a
+        "##,
+    );
+}
+
+#[test]
+fn stat_shows_at_once_what_a_command_has_changed_in_a_directory() {
+    isolated(
+        "ask-ctime",
+        r##"
+        node a services,quota=on
+        mkdir a/www
+        cached() { stat -c '%z %y %b %s' a a/www; }
+        is_current() { test "$(cached)" = "$(stat --cached=never -c '%z %y %b %s' a a/www)"; }
+        cached && lunfs quota a set --dir "$here/a/www" --limit 4M && is_current || false
+        cached && lunfs standby a a && is_current || false
+        cached && lunfs unstandby a a && is_current || false
+        lunfs umount a
+        "##,
+    );
+}
+
+#[test]
+fn top_lists_a_scrub() {
+    isolated(
+        "ask-top-scrub",
+        r##"
+        node a
+        node b
+        head -c 64M /dev/zero > b/big
+        lunfs scrub b --data --rate 1M &
+        soon says '^b +[(]scrub[)] .* [0-9.]+ [KM]iB ' lunfs top a
+        lunfs scrub b --cancel
+        wait $! || true
+        lunfs umount a
+        lunfs umount b
         "##,
     );
 }
@@ -132,7 +167,8 @@ fn a_full_quota_is_a_warning_on_every_node() {
         lunfs quota a set --dir "$here/a/www" --limit 4M
         lacks "quota is full" lunfs status a
         fails "quota exceeded" dd if=/dev/zero of=a/www/big bs=1M count=8 conv=fsync
-        says "HEALTHY, 2 nodes; 1 quota is full" lunfs status --check a
+        says "HEALTHY, 2 nodes; 1 quota is full" lunfs status a
+        lunfs status --check a
         soon says "1 quota is full: dir [0-9]+.*EDQUOT" lunfs status b
         rm a/www/big
         soon lacks "quota is full" lunfs status a
