@@ -16,8 +16,9 @@ pub(crate) const COMMAND: Command = Command::new::<Restart>("restart");
 /// Replace the daemon of a mount with this program, without unmounting
 ///
 /// Programs that use the mount wait for about a second. They keep their open files, mappings and file locks, and see no
-/// error. Services of `lunfs service` move to another node first. To upgrade a cluster, install the new release and run
-/// this on one node after the other. The monitor of metrics= is restarted too if its program has been replaced.
+/// error. Services of `lunfs service` move to another node first; unmanaged ones stop. To upgrade a cluster, install the
+/// new release and run this on one node after the other. The monitor of metrics= is restarted too if its program has been
+/// replaced.
 ///
 /// Exit status: 0 if the new daemon serves and nothing was lost, 1 otherwise, 2 for a usage error. If the restart is
 /// refused, the old daemon goes on. Interrupting the command does not cancel the restart.

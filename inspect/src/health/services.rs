@@ -204,8 +204,8 @@ pub fn problem(item: &Item, overview: &Overview, place: &str) -> Option<(String,
             return None;
         }
         let detail = format!(
-            "Service {name} has ended while it was unmanaged, and cannot be started by hand. For the cause, see \
-             'lunfs events'. To start it, run: lunfs service manage {place} {name}"
+            "Service {name} has ended while it was unmanaged, and cannot be started by hand. Its command has exited, \
+             or its owner has failed, unmounted or restarted its daemon. To start it, run: lunfs service manage {place} {name}"
         );
         return Some((format!("service {name} is unmanaged and not running"), detail));
     }
