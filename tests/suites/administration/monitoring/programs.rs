@@ -34,7 +34,8 @@ fn top_names_the_programs_of_a_peer_and_what_they_wait_for() {
     // Each of its processes lasts only for one write.
     let writer = site.scratch.path("w\x1b[2J");
     std::os::unix::fs::symlink("/bin/dd", &writer).unwrap();
-    let script = r#"while [ -e "$1" ]; do "$1" if=/dev/zero of="${1%/*}/b/data/big" bs=64k count=1 conv=fsync; done"#;
+    let script =
+        r#"while "$1" if=/dev/zero of="${1%/*}/b/data/big" bs=64k count=1 conv=fsync; do :; done; [ ! -e "$1" ]"#;
     let mut writers = site.script(script, &writer);
 
     let shown = r"w\u{1b}[2J";
