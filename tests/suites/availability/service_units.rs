@@ -215,6 +215,7 @@ fn members_are_killed_without_systemd_the_supervisor_or_the_daemon() {
 
 #[test]
 fn a_new_daemon_restarts_the_harmed_units_that_need_the_mount_and_status_lists_the_others() {
+    lunfs_tests::need::uncommitted_changes();
     let needing =
         |command: &str| format!("[Unit]\nRequiresMountsFor=DIR\n[Service]\nExecStart=/bin/sh -c '{command}'\n");
     let writer = needing("exec 3>>DIR/log; echo unsynced >&3; exec sleep 600");
