@@ -61,6 +61,12 @@ fn requests_behind_a_refused_reclaim_are_no_protocol_violation() {
     assert_eq!(simulation::run_extended(2_881_505_089, false).violation, None);
 }
 
+/// In this run, the probe of a successor's request reaches a master before the reclaimed range that closes the cycle.
+#[test]
+fn a_deadlock_through_a_reclaimed_range_is_found() {
+    assert_eq!(simulation::run_extended(294_022_576, false).violation, None);
+}
+
 /// A member that also sends invalid messages is reported, and all invariants still hold.
 #[test]
 fn protocol_violations_are_reported_and_harmless() {

@@ -88,6 +88,17 @@ impl Lockspace {
         }
     }
 
+    /// Restarts the probes of the requests that wait for a range which a successor has reclaimed. Their earlier probes
+    /// went to its predecessor, and those of the successor may have passed here before the range.
+    pub(crate) fn restart_probes_behind(&mut self, index: ArenaIndex, reclaimed: &RangeLock) {
+        let table = self.ranges.table(index);
+        let blocked = table.requests().filter(|request| request.lock.conflicts(reclaimed));
+        for (node, request) in Vec::from_iter(blocked.map(|request| (request.lock.owner.node, request.id))) {
+            table.probe_again(node, request);
+        }
+        self.grant_pending_ranges(index);
+    }
+
     /// The requests that block a process of this node.
     fn waiting_requests_of(&self, owner: RangeOwner) -> Vec<(ArenaIndex, RangeId)> {
         if self.ranges.pending.of(owner.owner).nth(REQUESTS_MAX).is_some() {

@@ -301,6 +301,9 @@ impl Lockspace {
             self.ranges.table(index).put(&lock);
         }
         self.reply_to_reclaim(from, granted);
+        if granted {
+            self.restart_probes_behind(index, &lock);
+        }
     }
 
     fn reply_to_reclaim(&mut self, successor: NodeId, granted: bool) {
