@@ -138,10 +138,7 @@ impl Coherence {
         };
         let attr = cache.read_and_report(node, read).await?;
         cache.await_barriers(&self.fs, &attr, ticket, false).await?;
-        // The barrier would last as long as a local truncation, and stat(2) takes its result from the reply.
-        if let Some(kernel) = cache.kernel().filter(|_| cache.is_truncating(node) && !cache.serves_probe())
-            && kernel.is_in_stat(requester::thread()).await
-        {
+        if cache.may_skip_barrier(node, attr.size_bytes).await? {
             return Ok(Attributes { attr, valid: Duration::ZERO });
         }
         cache.attribute_barrier(node).await?;

@@ -176,6 +176,40 @@ fn a_lock_is_granted_while_an_append_waits_for_a_thaw() {
     nodes.end();
 }
 
+/// The kernel accepts no size during a local truncation. The freeze keeps that truncation waiting.
+#[test]
+fn a_peers_extension_is_used_after_an_fstat_beside_a_local_truncation() {
+    // The commands below close inherited descriptors of the file.
+    need::linux_at_least((6, 16), "a close(2) that does not wait for a blocked truncation");
+    let _watchdog = Watchdog::minutes("fstat beside a truncation", 3);
+    let Some(nodes) = Mounts::new("end-truncating", 2) else { return };
+    let dir = nodes.dir(0);
+    let (here, there, scratch) =
+        (open(&dir.join("file")), open(&nodes.dir(1).join("file")), open(&dir.join("scratch")));
+    let waits = |request: &str| {
+        run(need::lunfs(), ["locks".as_ref(), "--json".as_ref(), dir.as_os_str()]).stdout.contains(request)
+    };
+    for call in [SizeUser::Aio, SizeUser::Fault] {
+        here.set_len(0).unwrap();
+        there.set_len(pages(7)).unwrap();
+        run(need::lunfs(), ["freeze".as_ref(), dir.as_os_str()]).ok();
+        let end = thread::scope(|threads| {
+            threads.spawn(|| here.set_len(pages(5)).unwrap());
+            until("the truncation waits", Duration::from_secs(30), || waits("SETATTR"));
+            let reader = threads.spawn(|| {
+                assert!(here.metadata().unwrap().len() >= pages(5));
+                call.end_of(&here, 0, &scratch).unwrap()
+            });
+            until("the reader ends or waits", Duration::from_secs(30), || reader.is_finished() || waits("GETATTR"));
+            run(need::lunfs(), ["thaw".as_ref(), dir.as_os_str()]).ok();
+            reader.join().unwrap()
+        });
+        assert_eq!(end, pages(5), "{call:?}");
+    }
+    drop((here, there, scratch));
+    nodes.end();
+}
+
 /// The daemon waits for itself during a probe. Its death at that moment must not leave a thread that cannot exit.
 #[test]
 fn a_daemon_that_is_killed_during_size_probes_ends_and_is_recovered() {

@@ -17,7 +17,7 @@ use crate::coherence::cache::KernelCache;
 use crate::coherence::handles::{MAPPER, WRITER, kind_of};
 use crate::coherence::kernel::Action;
 use crate::coherence::probes::{WARN_AFTER, unless_killed};
-use crate::kernel::{Errno, FuseNodeId, LockKind};
+use crate::kernel::{Errno, FuseNodeId, LockKind, requester};
 
 /// After a failed probe, writes and invalidations of the file wait for the barrier, because they make the kernel
 /// discard replies. The limit on that wait, the *hold*, doubles with each failure. There is a limit because a probe can
@@ -76,6 +76,21 @@ impl KernelCache {
             barrier
         });
         unless_killed(self.probe_until_current(node, &barrier.unwrap_or_default())).await
+    }
+
+    /// Whether a GETATTR that reports `size` needs no barrier. The barrier would last as long as a local truncation,
+    /// and stat(2) takes its result from the reply. The kernel's size must not be smaller, though: the caller's next
+    /// read would end early without a request, and from Linux 7.3 stat(2) itself returns that size.
+    ///
+    /// # Errors
+    /// That of the probe's request.
+    pub(in super::super) async fn may_skip_barrier(&self, node: FuseNodeId, size: u64) -> Result<bool, Errno> {
+        let Some(kernel) = self.kernel() else { return Ok(false) };
+        if !self.is_truncating(node) || self.serves_probe() || !kernel.is_in_stat(requester::thread()).await {
+            return Ok(false);
+        }
+        let probed = self.probe(node, Action::Nothing).await?;
+        Ok(probed.is_some_and(|(in_kernel, _)| in_kernel.size >= size))
     }
 
     /// The barrier for a file lock grant. It first waits for a pending local update, which could replace the size
