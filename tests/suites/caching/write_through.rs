@@ -7,10 +7,12 @@ use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 use std::time::{Duration, SystemTime};
 
 use lunfs_tests::command::{bash, run, until};
+use lunfs_tests::mapping::Mapping;
 use lunfs_tests::mount::mountinfo;
 use lunfs_tests::mounts::Mounts;
 use lunfs_tests::need;
 use lunfs_tests::watchdog::Watchdog;
+use rustix::fs::{Advice, fadvise};
 
 /// Two nodes. On the first, `O_RDWR` descriptors use the page cache on every kernel.
 fn cached_nodes(name: &str) -> Option<Mounts> {
@@ -42,6 +44,41 @@ fn zeroes_are_spliced_into_a_mapped_page_on_the_older_path() {
 fn zeroes_are_spliced_into_a_mapped_page_with_rdwr_cached() {
     need::linux_at_least((6, 12), "rdwr=cached");
     assert_zeroes_are_appended();
+}
+
+/// No peer touches the files, so none of these stores can be mistaken for a zeroing of a peer's append.
+#[test]
+fn zeroes_are_stored_after_a_truncation_that_has_waited_for_readahead() {
+    const SIZE: usize = 50_000;
+    need::older_path();
+    let _watchdog = Watchdog::minutes("truncation beside readahead", 5);
+    let Some(nodes) = cached_nodes("truncated-readahead") else { return };
+    let fill = |file: &File, byte: u8| {
+        let mut mapping = Mapping::shared(file, SIZE);
+        mapping.write(0, &vec![byte; SIZE]);
+        mapping.sync();
+    };
+    for round in 0..100 {
+        let name = round.to_string();
+        let file = File::create_new(nodes.dir(0).join(&name)).unwrap();
+        file.set_len(SIZE as u64).unwrap();
+        fill(&file, 1);
+        assert_eq!(file.metadata().unwrap().len(), SIZE as u64);
+        fadvise(&file, 0, None, Advice::DontNeed).unwrap();
+        fadvise(&file, 0, None, Advice::WillNeed).unwrap();
+        // The truncation meets the READ at another step in each round.
+        std::thread::sleep(Duration::from_micros(round * 10));
+        if round % 2 == 0 {
+            file.set_len(2 * SIZE as u64).unwrap();
+        } else {
+            file.set_len(100).unwrap();
+            file.set_len(SIZE as u64).unwrap();
+            fill(&file, 1);
+        }
+        fill(&file, 0);
+        assert!(std::fs::read(nodes.dir(1).join(&name)).unwrap().iter().all(|byte| *byte == 0), "round {round}");
+    }
+    nodes.end();
 }
 
 #[test]

@@ -229,7 +229,11 @@ impl SizeState {
     /// Records that a page cache read returns fewer bytes than requested, up to `end`. The kernel may lower `i_size` to
     /// that.
     pub(super) fn short_read(&mut self, end: u64) {
-        if end < self.size.max(self.parallel_end) || self.pending_change().is_some() {
+        let is_above = |update: Update| match update.effect {
+            SizeEffect::AtLeast(size) | SizeEffect::Exactly(size) => size > end,
+            SizeEffect::Unknown => true,
+        };
+        if end < self.size.max(self.parallel_end) || self.update.is_some_and(is_above) {
             self.note_former(end);
             self.mark_uncertain();
         }

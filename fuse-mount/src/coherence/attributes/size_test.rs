@@ -227,3 +227,16 @@ fn a_short_read_distrusts_a_size_that_a_parallel_write_can_have_raised() {
     state.short_read(50);
     assert!(!state.is_settled());
 }
+
+#[test]
+fn a_short_read_leaves_a_local_extension_certain_unless_it_ends_before_that() {
+    for (end, is_certain) in [(90, true), (89, false)] {
+        let (mut state, now) = (SizeState::new(10), CacheTime::ZERO);
+        let id = state.begin(7, 1, SizeEffect::Unknown);
+        state.reply(id, Some(SizeEffect::Exactly(90)), now);
+        state.short_read(end);
+        state.note_new_call(7);
+        state.report(90);
+        assert_eq!((state.is_settled(), state.sizes_below(90).is_empty()), (is_certain, is_certain));
+    }
+}

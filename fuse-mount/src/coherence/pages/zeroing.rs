@@ -71,8 +71,7 @@ impl KernelCache {
             return Ok(());
         }
         let end = data.iter().rposition(|byte| *byte != 0).map_or(0, |last| offset + last as u64 + 1);
-        let mut sizes = below(end);
-        if sizes.is_empty() {
+        if below(end).is_empty() {
             return Ok(());
         }
         // Do not wait during the invalidation of a stale tail, which withholds the size until these pages are dropped
@@ -88,15 +87,22 @@ impl KernelCache {
         self.delay_read(fs, ino, end, must_grow).await?;
         let version = self.with_attributes(node, |cached| cached.size.version()).unwrap_or(0);
         let Some((found, _)) = self.probe(node, Action::Nothing).await? else { return Ok(()) };
-        let passed = self.await_resize(node, may_write_through, found.size);
-        match if found.size < end { Some(found.size) } else { passed.await? } {
+        // A local truncation can begin during any of these waits, and then waits for this READ. It rules out the
+        // earlier sizes, and the data that it has removed needs no guard.
+        let kept_end = || self.with_attributes(node, |cached| cached.read_end().min(end)).unwrap_or(end);
+        let size = if found.size < kept_end() {
+            Some(found.size)
+        } else if below(kept_end()).is_empty() {
+            return Ok(());
+        } else {
+            self.await_resize(node, may_write_through, found.size).await?
+        };
+        let end = kept_end();
+        match size {
             Some(size) if size >= end => {
                 _ = self.with_attributes(node, |cached| cached.size.drop_former(version, size))
             }
-            size => {
-                sizes.extend(size.into_iter().chain(below(end)));
-                self.expose(node, sizes);
-            }
+            _ => self.expose(node, size.into_iter().chain(below(end)).collect()),
         }
         Ok(())
     }
