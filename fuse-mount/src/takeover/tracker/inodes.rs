@@ -62,7 +62,8 @@ const WRITABLE: u64 = 1;
 const LOCKED: u64 = 2;
 /// Handle flag: it may have lost writes or a lock, so every use fails.
 const REVOKED: u64 = 4;
-/// Handle flag: the reply that names it may not have been sent, in which case the kernel never releases it.
+/// Handle flag: the reply that names it may not have been sent, in which case the kernel never releases it. A program
+/// may still be using it, because the daemon can die between the reply and its confirmation.
 const UNCONFIRMED: u64 = 8;
 /// Handle flag: its last direct write was refused.
 const REFUSED: u64 = 32;

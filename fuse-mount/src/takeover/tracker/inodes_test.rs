@@ -111,9 +111,29 @@ fn the_report_counts_the_files_that_it_no_longer_lists() {
 fn unconfirmed_handle_keeps_no_refusal_in_force() {
     let mut inodes = with_open_file();
     change(&mut inodes);
-    assert!(!crash(&inodes).has_handles_before_loss());
+    assert!(!crash(&inodes).has_handles_before_loss(true));
     inodes.open(FILE, 24, false, None).confirm();
-    assert!(crash(&inodes).has_handles_before_loss());
+    assert!(crash(&inodes).has_handles_before_loss(true));
+}
+
+#[test]
+fn the_refusal_covers_an_unconfirmed_handle_of_a_lost_file() {
+    let mut inodes = with_open_file();
+    change(&mut inodes);
+    let next = crash(&inodes);
+    assert_eq!(next.open_since_loss(), HashSet::from([FILE.0]));
+    assert!(next.refuses_all([Some(FILE), None]));
+}
+
+#[test]
+fn an_unconfirmed_handle_is_revoked_only_if_a_refused_program_has_mapped_its_file() {
+    for is_mapped in [false, true] {
+        let mut next = crash(&with_open_file());
+        next.lose_changes(FuseNodeId::ROOT);
+        next.record_refused_files(|_| is_mapped, &HashSet::from_iter(is_mapped.then_some(FILE.0)));
+        next.ledger.set(HeaderField::Refusal, super::super::losses::FOUND);
+        assert_eq!([next.is_revoked(WRITER), next.has_refused_writer(FILE)], [is_mapped; 2]);
+    }
 }
 
 #[test]

@@ -176,8 +176,7 @@ impl Tracker {
         let intake = self.intake.read_recursive();
         let mut inodes = self.inodes.lock();
         // Kernel threads, and processes that /proc does not show, are visible only by their open handles.
-        let is_used = !inodes.open_since_loss().is_empty()
-            || self.refused.contains(&ProgramId::INVISIBLE) && inodes.has_handles_before_loss();
+        let is_used = inodes.has_handles_before_loss(self.refused.contains(&ProgramId::INVISIBLE));
         if *intake != IntakeMode::Closed && self.is_refusing() && !is_used {
             self.lift(&mut inodes);
             tracing::info!("the programs that lost changes or locks have exited");

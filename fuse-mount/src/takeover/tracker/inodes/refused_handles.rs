@@ -15,14 +15,16 @@ impl Inodes {
     }
 
     fn handles_before_loss(&self) -> impl Iterator<Item = &Handle> {
-        self.handles.values().filter(|handle| self.predates_loss(handle.record.get(ID)) && !handle.has(UNCONFIRMED))
+        self.handles.values().filter(|handle| self.predates_loss(handle.record.get(ID)))
     }
 
-    pub(in super::super) fn has_handles_before_loss(&self) -> bool {
-        self.handles_before_loss().next().is_some()
+    /// Whether a handle keeps the refusal in force: one of a lost file or, if `counts_all`, any from before the loss.
+    /// An unconfirmed one does not, because it may never be released.
+    pub(in super::super) fn has_handles_before_loss(&self, counts_all: bool) -> bool {
+        self.handles_before_loss().any(|handle| (counts_all || handle.has(AT_LOSS)) && !handle.has(UNCONFIRMED))
     }
 
-    /// The inode numbers of the files that have been open since their loss.
+    /// The inode numbers of the files that may have been open since their loss.
     pub(in super::super) fn open_since_loss(&self) -> HashSet<u64> {
         self.handles_before_loss()
             .filter(|handle| handle.has(AT_LOSS))
@@ -39,7 +41,7 @@ impl Inodes {
 
     /// Whether a refused program may have a writable mapping of the file.
     pub(in super::super) fn has_refused_writer(&self, id: FuseNodeId) -> bool {
-        self.handles_of(id).any(|it| it.has(WRITABLE) && !it.has(UNCONFIRMED) && self.may_be_of_refused_program(it))
+        self.handles_of(id).any(|it| it.has(WRITABLE) && self.may_be_of_refused_program(it))
     }
 
     /// Whether a request for `files` fails for every program: the holder of a lost lock may rely on any of them, and a
