@@ -500,7 +500,9 @@ fn a_program_stays_refused_when_the_worker_that_has_lost_a_change_exits() {
         let worker: u32 = parent.eval("worker.pid").parse().unwrap();
         pair.node.crash();
         let is_listed = |loss: &Value| loss["processes"].as_array().unwrap().iter().any(|it| it["pid"] == worker);
-        pair.loss(|loss| loss["is_refusing"] == true && is_listed(loss));
+        // The tree includes the processes of all concurrent tests, and status lists only the first of them.
+        let is_truncated = |loss: &Value| loss["process_count"] != loss["processes"].as_array().unwrap().len();
+        pair.loss(|loss| loss["is_refusing"] == true && (is_listed(loss) || is_truncated(loss)));
         parent.succeeds(&["worker.communicate()"]);
         assert_eq!(pair.loss(|loss| !is_listed(loss))["is_refusing"], true);
         parent.gets("EIO", &[&format!("read('{name}')"), "write('status', 'ok')"]);
