@@ -66,7 +66,9 @@ impl Neighbourhoods {
     /// One inode from each of the `count` neighbourhoods after that of `ino`, as far as they are in the set.
     pub(crate) fn following(&self, ino: InodeNo, count: u64) -> impl Iterator<Item = InodeNo> {
         let keys = (1..=count).map(move |step| ino.get() / SPAN + step);
-        keys.filter_map(|key| InodeNo::new(key * SPAN + u64::from(self.0.get(key)?.trailing_zeros())))
+        // Only a key in the set is known to have an address: a corrupt entry can name the highest inode number.
+        let found = keys.filter_map(|key| Some((key, self.0.get(key)?.trailing_zeros())));
+        found.filter_map(|(key, first)| InodeNo::new(key * SPAN + u64::from(first)))
     }
 
     /// The inodes in the neighbourhood of `ino`, in order of address.
@@ -159,5 +161,19 @@ impl Listings {
         }
         self.prefetched.truncate(PREFETCHED_MAX);
         next
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn nothing_follows_the_highest_inode_number() {
+        let [near, highest] = [u64::MAX - SPAN, u64::MAX].map(|number| InodeNo::new(number).unwrap());
+        let mut set = Neighbourhoods::default();
+        set.insert(highest);
+        assert_eq!(Vec::from_iter(set.following(near, 7)), [highest]);
+        assert_eq!(set.following(highest, 7).count(), 0);
     }
 }
