@@ -146,7 +146,7 @@ def check_luks(lab: Lab, one: Guest, two: Guest) -> None:
             f"/root/secure.key\n{OPEN_LUKS.format(disk=MEDIA)}\nmkfs.lunfs -q -j 2 -J 8 /dev/mapper/secure", 300)
     two.run(OPEN_LUKS.format(disk=MEDIA), 300)
     for node in one, two:
-        node.run("mount /secure", 300)
+        node.run("systemctl start secure.mount", 300)
     one.run("echo a-plain-secret > /secure/file; sync /secure/file /secure")
     one.power_off()
     for volume in "/secure", "/mydata":
