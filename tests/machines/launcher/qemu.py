@@ -22,7 +22,8 @@ ARM64_EMULATION = ("-accel", "tcg,tb-size=256", "-cpu", "neoverse-n1")
 EMULATION = ("-accel", "tcg,tb-size=256", "-cpu", "Nehalem,+rdrand")
 KVM = ("-accel", "kvm", "-cpu", "host")
 # While the CPU is busy, each instruction advances the guest's clocks by 4 ns. The TSC counts those nanoseconds.
-COUNTED_TIME = ("-icount", "shift=2")
+# The RTC must follow them too: on a busy host it would run several times as fast, which lunfs takes for pauses.
+COUNTED_TIME = ("-icount", "shift=2", "-rtc", "clock=vm")
 COUNTED_TIME_OPTIONS = "tsc_early_khz=1000000"
 CPU_INFO = Path("/proc/cpuinfo")
 # QEMU is killed when the thread that started it exits. This thread lives as long as the launcher.
