@@ -14,14 +14,14 @@ ROOT = "/var/www/html"
 LOGIN = "unconfined_u:unconfined_r:unconfined_t:s0-s0:c0.c1023"
 CONTEXT = "context=system_u:object_r:httpd_sys_content_t:s0"
 # The modules, the log and the output of commands are on 9p, which has no labels. Even without lunfs, Debian's policy
-# denies lvm2-monitor a device, systemd-tmpfiles the label of /root, and journald its credentials.
+# denies lvm2-monitor a device, systemd-tmpfiles the label of /root, and journald and udev their credentials.
 SET_UP = f"""
 mount --bind / /mnt; cp -r /lib/modules/* /mnt/usr/lib/modules; umount --lazy /mnt /lib/modules
 sed -i 's/^SELINUX=.*/SELINUX=enforcing/' /etc/selinux/config
 echo '(allow unlabeled_t self (filesystem (associate)))' > /tmp/shares.cil; semodule --install /tmp/shares.cil
 ln -s /dev/null /etc/tmpfiles.d/provision.conf
 printf '[Service]\\nImportCredential=\\n' | systemctl edit --stdin systemd-journald
-systemctl mask lvm2-monitor.service
+systemctl mask lvm2-monitor.service systemd-udev-load-credentials.service
 install -D -m 600 /host/agent.toml /root/agent.toml
 echo 'LABEL=mydata {ROOT} lunfs _netdev,services,{CONTEXT} 0 2' >> /etc/fstab
 setfiles -F -e /host -e /out /etc/selinux/default/contexts/files/file_contexts /
