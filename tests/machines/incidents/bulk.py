@@ -35,7 +35,8 @@ class Bulk(Program):
         self.files = files
         self.progress = machine.dir / "bulk-progress"
         self.success = machine.dir / "bulk-success"
-        script = f"{{ {job}; }} >>{self.progress} && lunfs sync $M && touch {self.success}"
+        # A failed job syncs too. Otherwise its repetition would be the first to sync, and get the error for the loss.
+        script = f"{{ {job}; }} >>{self.progress}; status=$?; lunfs sync $M && [ $status = 0 ] && touch {self.success}"
         super().__init__(machine, kind, f"sh -c {shlex.quote(script)}")
 
     def prepare(self) -> None:
