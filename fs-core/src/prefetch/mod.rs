@@ -8,7 +8,7 @@ pub(crate) mod scan;
 pub(crate) mod tree;
 pub(crate) mod xattrs;
 
-use futures_util::{StreamExt, stream};
+use futures_util::{FutureExt, StreamExt, stream};
 use tokio::sync::mpsc;
 
 use crate::error::FsError;
@@ -25,18 +25,19 @@ const JOBS_MAX: usize = 64;
 pub(crate) async fn serve(volume: &Volume, stop: impl Future<Output = ()>) {
     let (sender, mut jobs) = mpsc::channel(JOBS_MAX);
     volume.disk.patterns.jobs.set(sender).ok();
-    let jobs = stream::poll_fn(|context| jobs.poll_recv(context)).take_until(stop);
-    jobs.for_each_concurrent(JOBS_MAX, |job| run(volume, job)).await;
+    let stop = stop.shared();
+    let jobs = stream::poll_fn(|context| jobs.poll_recv(context)).take_until(stop.clone());
+    jobs.for_each_concurrent(JOBS_MAX, |job| run(volume, job, stop.clone())).await;
 }
 
 fn submit(volume: &Volume, ino: InodeNo, target: PrefetchTarget) {
     volume.disk.patterns.submit(PrefetchJob::Read { ino, grant: volume.glocks.grant_seq(Name::inode(ino)), target });
 }
 
-async fn run(volume: &Volume, job: PrefetchJob) {
+async fn run(volume: &Volume, job: PrefetchJob, stop: impl Future<Output = ()>) {
     match job {
         PrefetchJob::Read { ino, grant: grant_seq, target } => drop(read(volume, ino, grant_seq, target).await),
-        PrefetchJob::Tree { walk, _prefetching } => Box::pin(tree::run(volume, &walk)).await,
+        PrefetchJob::Tree { walk, _prefetching } => Box::pin(tree::run(volume, &walk, stop)).await,
     }
 }
 

@@ -156,8 +156,10 @@ struct Entry<'a> {
     parent: (InodeNo, GrantSeq),
 }
 
-/// Runs until it has covered the tree, or the walk has ended.
-pub(super) async fn run(volume: &Volume, walk: &TreeWalk) {
+/// Runs until it has covered the tree, the walk has ended, or `stop` is ready. An unmount or a restart of the daemon
+/// waits for this function.
+pub(super) async fn run(volume: &Volume, walk: &TreeWalk, stop: impl Future<Output = ()>) {
+    let mut stop = pin!(stop);
     let mut cursors = Vec::new();
     loop {
         let missed = walk.progress.lock().take_missed_directories();
@@ -166,12 +168,12 @@ pub(super) async fn run(volume: &Volume, walk: &TreeWalk) {
                 cursors.push(Cursor::new(dir, reference));
             }
         }
-        if cursors.is_empty() {
+        if cursors.is_empty() || stop.as_mut().now_or_never().is_some() {
             return;
         }
         let allowance = walk.progress.lock().allowance().min(BATCH_MAX);
         if allowance == 0 {
-            match select(pin!(walk.progressed.notified()), volume.env.sleep(PAUSE_MAX)).await {
+            match select(pin!(walk.progressed.notified()), select(volume.env.sleep(PAUSE_MAX), stop.as_mut())).await {
                 Either::Left(_) => continue,
                 Either::Right(_) => return,
             }

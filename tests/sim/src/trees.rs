@@ -104,7 +104,8 @@ async fn change_tree(sim: &Simulation, node: &Node, top: InodeNo, walk: Walk) {
     }
 }
 
-async fn measure(sim: &Arc<Simulation>, walk: Walk, is_read_by_peer: bool) -> WalkCost {
+/// Returns the node that will change the tree, its peer, and the top of the tree.
+async fn prepare(sim: &Arc<Simulation>, is_read_by_peer: bool) -> (Node, Node, InodeNo) {
     let (own, peer) = (Node::mount(sim, 0).await, Node::mount(sim, 1).await);
     let parent = own.directories[0];
     let top = make_tree(&own.fs, parent, b"changed").await;
@@ -117,6 +118,11 @@ async fn measure(sim: &Arc<Simulation>, walk: Walk, is_read_by_peer: bool) -> Wa
     }
     own.fs.sync().await.unwrap();
     sim.sleep(2 * SECOND).await;
+    (own, peer, top)
+}
+
+async fn measure(sim: &Arc<Simulation>, walk: Walk, is_read_by_peer: bool) -> WalkCost {
+    let (own, peer, top) = prepare(sim, is_read_by_peer).await;
     let demotions = || peer.fs.stats().locks.demote_requests;
     let (began, before) = (sim.now(), demotions());
     change_tree(sim, &own, top, walk).await;
@@ -128,14 +134,39 @@ async fn measure(sim: &Arc<Simulation>, walk: Walk, is_read_by_peer: bool) -> Wa
 /// Runs `walk` on a disk with a latency of 1 ms.
 #[must_use]
 pub fn cost(walk: Walk, is_read_by_peer: bool) -> WalkCost {
-    let (sim, cost) = (Simulation::calm(MS), Arc::new(Mutex::new(WalkCost::default())));
-    let (inner, result) = (Arc::clone(&sim), Arc::clone(&cost));
+    simulate(move |sim| async move { measure(&sim, walk, is_read_by_peer).await })
+}
+
+/// The time of an unmount that follows the changes of `directories` directories of the tree at once.
+#[must_use]
+pub fn unmount_time(directories: usize) -> Micros {
+    simulate(move |sim| async move {
+        let (own, _peer, top) = prepare(&sim, true).await;
+        let chown = SetAttr { uid: Some(7), ..SetAttr::default() };
+        for dir in list(&own.fs, top).await.iter().take(directories) {
+            for file in list(&own.fs, dir.ino).await {
+                own.fs.setattr(file.ino, &chown, CALLER).await.unwrap();
+            }
+        }
+        let began = sim.now();
+        own.fs.unmount().await.unwrap();
+        sim.now() - began
+    })
+}
+
+fn simulate<T, F>(scenario: impl FnOnce(Arc<Simulation>) -> F) -> T
+where
+    T: Copy + Default + Send + 'static,
+    F: Future<Output = T> + Send + 'static,
+{
+    let (sim, outcome) = (Simulation::calm(MS), Arc::new(Mutex::new(T::default())));
+    let (inner, result, scenario) = (Arc::clone(&sim), Arc::clone(&outcome), scenario(Arc::clone(&sim)));
     sim.spawn(async move {
-        *result.lock() = measure(&inner, walk, is_read_by_peer).await;
+        *result.lock() = scenario.await;
         inner.finish();
     });
     sim.executor.run(|| sim.is_over()).unwrap();
     assert_eq!(sim.violation(), None);
     sim.dismantle();
-    *cost.lock()
+    *outcome.lock()
 }

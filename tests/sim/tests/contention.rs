@@ -160,3 +160,13 @@ fn changing_15_files_of_a_tree_leaves_most_glocks_with_the_peer() {
     let cost = trees::cost(Walk::Sparse, true);
     assert!((15..=4 * 15).contains(&cost.demotions), "{cost:?}");
 }
+
+/// The prefetch would wait one second for the next change.
+#[test]
+fn an_unmount_does_not_wait_for_the_prefetch_of_a_tree() {
+    for directories in [5, 20, 100] {
+        let time_us = trees::unmount_time(directories);
+        println!("{directories}: {time_us}");
+        assert!(time_us < 250_000, "after {directories} directories: {time_us} µs");
+    }
+}
