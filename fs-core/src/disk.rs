@@ -150,9 +150,8 @@ impl Disk {
             ahead != 0 && ahead < 1 << 31
         };
         // An error only means that the counter has reached `version` already.
-        let _ = self
-            .version
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |current| newer(current).then_some(version));
+        let _ =
+            self.version.try_update(Ordering::Relaxed, Ordering::Relaxed, |current| newer(current).then_some(version));
     }
 
     /// Checks that `addr` lies after the superblock and within the device.

@@ -127,9 +127,10 @@ fn is_zfs_label(label: &[u8]) -> bool {
 /// Whether `head` starts with an MBR that has at least one partition and only valid boot flags.
 fn is_partition_table(head: &[u8]) -> bool {
     let Some(entries) = head.get(446..510).filter(|_| has(head, 510, &[0x55, 0xaa])) else { return false };
-    let is_used = |entry: &[u8]| entry.get(4).is_some_and(|kind| *kind != 0);
-    let is_odd = |entry: &[u8]| entry.first().is_some_and(|flag| flag & 0x7f != 0);
-    entries.chunks_exact(16).any(is_used) && !entries.chunks_exact(16).any(is_odd)
+    let is_used = |entry: &[u8; 16]| entry.get(4).is_some_and(|kind| *kind != 0);
+    let is_odd = |entry: &[u8; 16]| entry.first().is_some_and(|flag| flag & 0x7f != 0);
+    let (entries, _) = entries.as_chunks();
+    entries.iter().any(is_used) && !entries.iter().any(is_odd)
 }
 
 fn in_tail(tail: &[u8], tail_at: u64, size: u64) -> Vec<Signature> {

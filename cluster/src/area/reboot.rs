@@ -7,6 +7,7 @@ use zerocopy::{FromBytes, Immutable, IntoBytes};
 use crate::id::Nonce;
 
 const ENDED_AT: usize = 1024;
+const ENDED_BYTES: usize = size_of::<EndedByReboot>();
 const ENDED_MAX: usize = 128;
 
 /// An incarnation that ran before the reboot, with the sequence number of its last heartbeat. A later heartbeat voids
@@ -25,7 +26,7 @@ impl EndedByReboot {
 
     /// Writes the list to a sector that is not sealed yet.
     pub(super) fn write(all: &[Self], sector: &mut [u8]) {
-        let entries = sector.get_mut(ENDED_AT..).unwrap_or_default().chunks_exact_mut(size_of::<Self>());
+        let entries = sector.get_mut(ENDED_AT..).unwrap_or_default().as_chunks_mut::<ENDED_BYTES>().0.iter_mut();
         for (entry, ended) in entries.zip(all).take(ENDED_MAX) {
             entry.copy_from_slice(ended.as_bytes());
         }
@@ -33,10 +34,7 @@ impl EndedByReboot {
 
     /// Whether `sector`, a valid join request, lists this entry.
     pub(crate) fn is_in(self, sector: &[u8]) -> bool {
-        let entries = sector.get(ENDED_AT..).unwrap_or_default().chunks_exact(size_of::<Self>());
-        entries
-            .take(ENDED_MAX)
-            .take_while(|entry| *entry != [0; size_of::<Self>()])
-            .any(|entry| entry == self.as_bytes())
+        let entries = sector.get(ENDED_AT..).unwrap_or_default().as_chunks::<ENDED_BYTES>().0.iter();
+        entries.take(ENDED_MAX).take_while(|entry| **entry != [0; ENDED_BYTES]).any(|entry| entry == self.as_bytes())
     }
 }

@@ -255,7 +255,9 @@ impl Roster {
     fn decode(body: &[u8]) -> Self {
         let mut roster = Self::default();
         let entries = body
-            .chunks_exact(size_of::<RawRosterEntry>())
+            .as_chunks::<{ size_of::<RawRosterEntry>() }>()
+            .0
+            .iter()
             .filter_map(|bytes| RawRosterEntry::read_from_bytes(bytes).ok());
         for raw in entries.take(ENTRY_COUNT_MAX) {
             let states = [MountState::Mounted, MountState::Failed, MountState::Unmounted, MountState::Forgotten];

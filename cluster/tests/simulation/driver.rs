@@ -124,7 +124,7 @@ impl Simulation {
                     if let Some(resuming) = &mut process.resuming {
                         resuming.successor = Some(node);
                     }
-                    self.departures.left_cleanly.extend(Some(node).filter(|_| leaves));
+                    self.departures.left_cleanly.extend(leaves.then_some(node));
                     if reclaims {
                         self.start_reclaim(machine, number);
                     }
@@ -173,7 +173,7 @@ impl Simulation {
                     process.recovering.clear();
                     process.node = None;
                     let resuming = Resuming { predecessor: node, successor: None, reclaimed_at: None };
-                    process.resuming = Some(resuming).filter(|_| process.engine.may_resume());
+                    process.resuming = process.engine.may_resume().then_some(resuming);
                 }
             }
             Output::Fence { victim, rung: method, person: descriptor } => {

@@ -144,7 +144,7 @@ impl Rgrps {
         let count_down = |left: u32| left.checked_sub(1);
         self.groups
             .get(group)
-            .is_some_and(|it| it.backoff.fetch_update(Ordering::Relaxed, Ordering::Relaxed, count_down).is_err())
+            .is_some_and(|it| it.backoff.try_update(Ordering::Relaxed, Ordering::Relaxed, count_down).is_err())
     }
 
     pub(super) fn note_refusal(&self, group: usize) {

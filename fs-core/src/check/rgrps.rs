@@ -56,7 +56,7 @@ pub(super) async fn read_index(reader: &Reader, rindex: &Dinode, tally: &Tally<'
             }
         };
         let mut is_valid = true;
-        for entry in content.chunks_exact(RINDEX_ENTRY_BYTES) {
+        for entry in content.as_chunks::<RINDEX_ENTRY_BYTES>().0 {
             match parse_entry(reader, at, entry, locations.last()) {
                 Ok(location) => locations.push(location),
                 Err(rule) => {

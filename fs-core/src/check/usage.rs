@@ -64,7 +64,7 @@ impl QuotaUsageCounts {
             return;
         };
         let mut postings = Postings::new();
-        charge::post(&mut postings, None, Some(charged).filter(|_| self.counts_owners));
+        charge::post(&mut postings, None, self.counts_owners.then_some(charged));
         let mut state = self.state.lock();
         match charged.directory {
             Some(_) if state.tagged.len() > state.ids_max => state.overflow = true,

@@ -100,7 +100,7 @@ impl Journal {
         // Held until the ordered data is written, so that no other writer has older data of it in flight.
         let data_lock = self.writing_data.lock_all().await;
         let flush_guard = FlushGuard { health: &self.disk.health, done: false };
-        let data_lock = Some(data_lock).filter(|_| !mutant!(DataWritersOverlap));
+        let data_lock = (!mutant!(DataWritersOverlap)).then_some(data_lock);
         let Some(sealed) = self.seal(header) else {
             flush_guard.done();
             return Ok(());

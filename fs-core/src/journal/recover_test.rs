@@ -245,7 +245,7 @@ async fn header_of_an_earlier_pass_inside_the_log_is_corruption() {
         Head::parse(&volume.map.read(&*volume.device, volume.position - 1, 1).await.unwrap(), volume.position - 1);
     let mut chain = Chain::new(&volume.map, head.unwrap(), volume.recovery().bounds, false).unwrap();
     let log = volume.map.read(&*volume.device, 10, chain.length()).await.unwrap();
-    let error = log.chunks_exact(512).find_map(|block| chain.push(block, &mut vec![]).err());
+    let error = log.as_chunks::<512>().0.iter().find_map(|block| chain.push(block, &mut vec![]).err());
     // The first header may have any sequence number; the next one must follow it.
     let third = volume.starts[2] - 1;
     assert!(matches!(

@@ -30,7 +30,7 @@ pub(crate) struct Leftover {
 
 /// The slots in use in a block of a change file.
 pub(crate) fn records(block: &[u8]) -> impl Iterator<Item = Leftover> {
-    let slots = block.get(meta::HEADER_BYTES..).unwrap_or_default().chunks_exact(SLOT_BYTES);
+    let slots = block.get(meta::HEADER_BYTES..).unwrap_or_default().as_chunks::<SLOT_BYTES>().0.iter();
     slots.enumerate().filter_map(|(index, slot)| {
         let raw = RawQuotaChange::ref_from_bytes(slot).ok()?;
         let kind = if raw.flags.get() & RawQuotaChange::USER != 0 { QuotaKind::User } else { QuotaKind::Group };

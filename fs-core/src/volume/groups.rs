@@ -118,7 +118,7 @@ pub(crate) async fn read(blocks: &impl Blocks, rindex: &Dinode, disk: &Disk) -> 
 /// Appends the groups in `entries`, a part of the rindex whose dinode is at `at`. They must follow those in
 /// `locations`.
 fn add_locations(at: BlockAddr, entries: &[u8], disk: &Disk, locations: &mut Vec<RgrpLocation>) -> Result<(), FsError> {
-    for entry in entries.chunks_exact(RINDEX_ENTRY_BYTES) {
+    for entry in entries.as_chunks::<RINDEX_ENTRY_BYTES>().0 {
         let raw = RawRindexEntry::ref_from_bytes(entry).map_err(|_| CorruptKind::ShortBlock.at(at))?;
         let location = RgrpLocation::parse(at, raw, disk.block_size())?;
         if locations.last().is_some_and(|last| location.addr < last.end()) {

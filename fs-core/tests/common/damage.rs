@@ -169,7 +169,7 @@ impl Base {
         let mut addrs = vec![Superblock::addr(self.size).0];
         for (addr, start) in &self.rindex {
             let block = self.disk.block(*addr, self.size);
-            for entry in block[*start..].chunks_exact(96).take_while(|entry| get(entry, 0, 8) != 0) {
+            for entry in block[*start..].as_chunks::<96>().0.iter().take_while(|entry| get(*entry, 0, 8) != 0) {
                 addrs.extend((0..get(entry, 8, 4)).map(|index| get(entry, 0, 8) + index));
             }
         }

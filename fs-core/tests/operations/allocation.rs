@@ -376,7 +376,7 @@ fn interrupted_fallocate_leaves_a_consistent_file() {
         write_all(&fs, ino, 0, b"content").await.unwrap();
         let left = AtomicU64::new(2);
         let should_continue =
-            || left.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1)).is_ok();
+            || left.try_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1)).is_ok();
         let ended = fs.fallocate(ino, 0, 12 << 20, ALLOCATE, ROOT, &should_continue).await;
         assert!(matches!(ended, Err(FsError::Interrupted)), "{ended:?}");
         assert_eq!(read_whole(&fs, ino).await.unwrap(), b"content", "the size is the old one until all is done");

@@ -91,7 +91,7 @@ pub(super) fn clear_changes(pass: &mut Pass<'_>, inode: &mut Inode, old: &Tree) 
         let block = image.as_deref().unwrap_or_default();
         let is_valid = disk.condition(*addr, block, BlockKind::QUOTA_CHANGE) == Condition::Valid;
         // A record with a change of zero is free, whatever ID it still holds.
-        let slots = payload(block).chunks_exact(size_of::<RawQuotaChange>());
+        let slots = payload(block).as_chunks::<{ size_of::<RawQuotaChange>() }>().0.iter().map(|slot| slot.as_slice());
         let used: Vec<_> = slots.flat_map(RawQuotaChange::ref_from_bytes).filter(|slot| slot.change != 0).collect();
         had_changes |= is_valid && used.iter().copied().any(is_of_user_or_group);
         if !is_valid || !used.is_empty() {

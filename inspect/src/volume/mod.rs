@@ -155,7 +155,7 @@ impl DeviceBlocks {
         let mut verdict = meta::verify(addr, &image);
         for _ in 1..READS_MAX {
             let spend = |left: u32| left.checked_sub(1);
-            if verdict.is_ok() || self.rereads.fetch_update(Relaxed, Relaxed, spend).is_err() {
+            if verdict.is_ok() || self.rereads.try_update(Relaxed, Relaxed, spend).is_err() {
                 break;
             }
             tokio::time::sleep(REREAD_PAUSE).await;

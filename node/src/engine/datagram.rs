@@ -59,7 +59,7 @@ pub(crate) fn open(key: &[u8; 32], bytes: &[u8]) -> Option<([u64; 3], u8)> {
         return None;
     }
     let (kind, numbers) = body.split_last()?;
-    let mut numbers = numbers.chunks_exact(8).filter_map(|bytes| bytes.try_into().ok()).map(u64::from_le_bytes);
+    let mut numbers = numbers.as_chunks::<8>().0.iter().copied().map(u64::from_le_bytes);
     Some(([numbers.next()?, numbers.next()?, numbers.next()?], *kind))
 }
 

@@ -293,7 +293,7 @@ mod tests {
         let area = Area::create(Arc::clone(&device), seal, Lease::MIN, &[]).await.unwrap();
         refuse_if_used(Arc::clone(&device)).await.unwrap();
         let keep_alive = async {
-            for sequence in 0.. {
+            for sequence in 0..=u64::MAX {
                 heartbeat(&area, sequence, State::Member).await;
                 tokio::time::sleep(Duration::from_millis(200)).await;
             }

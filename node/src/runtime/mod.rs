@@ -208,7 +208,6 @@ impl ClusterNode {
     }
 
     /// See [`Engine::is_degraded`](cluster::engine::Engine::is_degraded).
-    #[must_use]
     pub fn is_degraded(&self) -> Box<dyn Fn() -> bool + Send + Sync> {
         let member = self.member.clone();
         Box::new(move || member.inspect(|node| node.membership().is_degraded()))

@@ -21,7 +21,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
 pub fn apply(blocks: &Blocks, edits: &[u8]) -> BTreeMap<u64, Vec<u8>> {
     let pick = |number: u16| &blocks[usize::from(number) % blocks.len()];
     let mut changed = BTreeMap::new();
-    for edit in edits.chunks_exact(EDIT_BYTES).take(EDITS_MAX) {
+    for edit in edits.as_chunks::<EDIT_BYTES>().0.iter().take(EDITS_MAX) {
         let [number, position, action, value] = [0, 2, 4, 6].map(|at| u16::from_le_bytes([edit[at], edit[at + 1]]));
         let ((offset, original), (other_offset, other)) = (pick(number), pick(value));
         let block: &mut Vec<u8> = changed.entry(*offset).or_insert_with(|| original.clone());

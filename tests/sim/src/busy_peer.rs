@@ -70,7 +70,7 @@ impl Pair {
         call: impl Future<Output = ()>,
     ) -> Option<Duration> {
         let load = async {
-            for number in 0.. {
+            for number in 0..=u64::MAX {
                 step(number).await;
             }
         };

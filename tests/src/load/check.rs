@@ -189,7 +189,8 @@ fn contents(names: &Names, found: &BTreeMap<&str, &FoundEntry>) -> BTreeMap<File
 /// The first size or byte that it does not explain.
 fn explain(state: &FileState, content: &[u8], rules: Rules) -> Result<(), String> {
     let mut size = state.base.len() as u64;
-    let mut sizes = vec![size..=size];
+    let unchanged = size..=size;
+    let mut sizes = vec![unchanged];
     // The lowest offset at which an unsynced change may have made a hole.
     let mut zero_from = u64::MAX;
     for change in &state.changes {

@@ -211,7 +211,8 @@ impl<W: Write> Inspector<'_, W> {
 
     fn quota_changes(&mut self, image: &BlockImage) -> anyhow::Result<()> {
         self.out.table("changes", &[("slot", 6), ("of", 6), ("id", 12), ("blocks", 0)])?;
-        let records = image.get(meta::HEADER_BYTES..).unwrap_or_default().chunks_exact(size_of::<RawQuotaChange>());
+        let records =
+            image.get(meta::HEADER_BYTES..).unwrap_or_default().as_chunks::<{ size_of::<RawQuotaChange>() }>().0.iter();
         for (slot, record) in records.enumerate() {
             let Ok(record) = RawQuotaChange::ref_from_bytes(record) else { continue };
             if record.change.get() != 0 {

@@ -288,7 +288,7 @@ mod tests {
         let (services, fencing) = Default::default();
         let replies = Replies { report: report.clone(), services, fencing, faults: None, roster: Roster::default() };
         show_mount(&mut out, Path::new("/m"), Path::new("/dev/x"), &replies).unwrap();
-        out.finish().unwrap();
+        let _exit_code = out.finish().unwrap();
         String::from_utf8(bytes).unwrap()
     }
 

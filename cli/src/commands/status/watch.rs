@@ -74,7 +74,7 @@ pub(super) fn repeat(status: Status) -> anyhow::Result<ExitCode> {
             Err(error) => {
                 let mut out = Printer::new(format);
                 out.field("error", error)?;
-                out.finish()?;
+                let _exit_code = out.finish()?;
             }
         }
         stdout.flush()?;

@@ -220,7 +220,7 @@ impl Engine {
     pub(crate) fn prepare_tolerance(&mut self) -> Option<Tolerance> {
         let dead_after = self.dead_after();
         let stall = &mut self.stall;
-        stall.stated = Some(dead_after).filter(|_| stall.is_enabled && stall.runs_services);
+        stall.stated = (stall.is_enabled && stall.runs_services).then_some(dead_after);
         if !mutant!(ShorterDeadAfterAppliedLate) {
             stall.allowed = stall.allowed.min(stall.stated);
         }

@@ -297,7 +297,7 @@ impl Engine {
     /// The events that may not be on the disk, for [`Engine::inherit_events`] of this node's next daemon.
     #[must_use]
     pub fn unwritten_events(&self) -> String {
-        let entry = Some(&self.recorder.text).filter(|_| !self.recorder.is_written);
+        let entry = (!self.recorder.is_written).then_some(&self.recorder.text);
         entry.into_iter().chain(&self.recorder.pending).map(String::as_str).collect()
     }
 

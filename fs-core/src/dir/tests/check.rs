@@ -44,7 +44,7 @@ fn table(dir: &Dir, reached: &mut BTreeSet<u64>) -> Vec<u64> {
     for level in 0..height {
         let mut below = Vec::new();
         let mut at_hole = false;
-        for chunk in payload.chunks_exact(8) {
+        for chunk in payload.as_chunks::<8>().0 {
             let addr = number(chunk, 0, 8);
             // A table has no holes: only zeroes follow the first null pointer.
             at_hole |= addr == 0;
@@ -61,7 +61,7 @@ fn table(dir: &Dir, reached: &mut BTreeSet<u64>) -> Vec<u64> {
     }
     assert!(payload[len..].iter().all(|byte| *byte == 0), "bytes behind the table");
     assert!(height == 0 || payload.len() - len < dir.memory.size.payload_bytes(), "more table blocks than needed");
-    payload[..len].chunks_exact(8).map(|slot| number(slot, 0, 8)).collect()
+    payload[..len].as_chunks::<8>().0.iter().map(|slot| number(slot, 0, 8)).collect()
 }
 
 /// Checks everything; returns the names, and the length of the longest chain.

@@ -115,7 +115,7 @@ impl Daemon {
         if is_handed_over {
             self.fs.keep_orphans();
         }
-        let closed = unmount(&self.fs, Some(&self.node).filter(|_| !is_handed_over)).await;
+        let closed = unmount(&self.fs, (!is_handed_over).then_some(&self.node)).await;
         let is_clean = closed.map_err(|error| daemon::check_error(&self.process, &error)).is_ok();
         DaemonEvent::VolumeClosed { is_clean, is_restart: false, is_evicted: *self.node.lost().borrow() }
     }

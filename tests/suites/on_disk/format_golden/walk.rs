@@ -228,8 +228,11 @@ impl Walk {
     /// The resource groups that rindex lists.
     pub(crate) fn rgrps(&self) -> Vec<RgrpLocation> {
         let rindex = self.content("master/rindex");
-        let entries =
-            rindex.chunks_exact(RINDEX_ENTRY_BYTES).map(|entry| RawRindexEntry::ref_from_bytes(entry).unwrap());
+        let entries = rindex
+            .as_chunks::<RINDEX_ENTRY_BYTES>()
+            .0
+            .iter()
+            .map(|entry| RawRindexEntry::ref_from_bytes(entry).unwrap());
         let rgrps: Vec<_> = entries.map(|raw| RgrpLocation::parse(BlockAddr(0), raw, self.size()).unwrap()).collect();
         assert!(rgrps.windows(2).all(|pair| pair[0].end() <= pair[1].addr));
         rgrps
