@@ -5,11 +5,10 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::ops::ControlFlow;
 
 use netlink_packet_core::{
-    NLM_F_ACK, NLM_F_APPEND, NLM_F_CREATE, NLM_F_DUMP, NLM_F_REPLACE, NetlinkMessage, NetlinkPayload,
-    NetlinkSerializable,
+    Emitable, NLM_F_ACK, NLM_F_APPEND, NLM_F_CREATE, NLM_F_DUMP, NLM_F_REPLACE, NetlinkMessage, NetlinkPayload,
 };
 use netlink_packet_route::address::{
-    AddressAttribute, AddressFlags, AddressHeaderFlags, AddressMessage, AddressScope, CacheInfo,
+    AddressAttribute, AddressCacheInfo, AddressFlags, AddressHeaderFlags, AddressMessage, AddressScope,
 };
 use netlink_packet_route::link::LinkFlags;
 use netlink_packet_route::neighbour::{
@@ -78,16 +77,16 @@ impl Netlink {
     /// Adds an address, or renews its lifetime. Only an IPv6 address that is shorter than /128 gets a route.
     pub(super) fn set(&self, address: Address, interface: u32, lifetime_s: u32) -> io::Result<()> {
         let mut message = address_message(address, interface);
-        let mut lifetimes = CacheInfo::default();
+        let mut lifetimes = AddressCacheInfo::default();
         // A deprecated IPv6 address is not chosen as a source, so the host's own connections survive a move.
         lifetimes.ifa_valid = lifetime_s;
         lifetimes.ifa_preferred = if address.ip.is_ipv6() { 0 } else { lifetime_s };
         message.attributes.push(AddressAttribute::CacheInfo(lifetimes));
         let mut flags = AddressFlags::empty();
         // The lock excludes duplicates, and detection would delay the start by a second.
-        flags.set(AddressFlags::Nodad, address.ip.is_ipv6());
+        flags.set(AddressFlags::NoDad, address.ip.is_ipv6());
         if address.prefix == host_prefix(address.ip) {
-            flags |= AddressFlags::Noprefixroute;
+            flags |= AddressFlags::NoPrefixRoute;
         } else {
             // With the metric of the host's route, the kernel would give that route this address's lifetime.
             message.attributes.push(AddressAttribute::RoutePriority(FLOATING_METRIC));
@@ -257,9 +256,9 @@ impl Netlink {
         flags: u16,
         mut handle: impl FnMut(RouteNetlinkMessage),
     ) -> io::Result<bool> {
-        let mut payload = vec![0; message.buffer_len()];
+        let mut payload = Vec::new();
+        message.emit(&mut payload).map_err(io::Error::other)?;
         let mut malformed = None;
-        message.serialize(&mut payload);
         let is_consistent = request::exchange(&self.0, (message.message_type(), flags), &payload, |reply| {
             match NetlinkMessage::<RouteNetlinkMessage>::deserialize(reply).map(|reply| reply.payload) {
                 Ok(NetlinkPayload::InnerMessage(reply)) => handle(reply),
@@ -291,7 +290,7 @@ fn describe_address(message: AddressMessage) -> Option<LocalAddress> {
         lifetime_s,
         is_link_local: header.scope == AddressScope::Link,
         is_tentative: header.flags.contains(AddressHeaderFlags::Tentative),
-        is_duplicate: header.flags.contains(AddressHeaderFlags::Dadfailed),
+        is_duplicate: header.flags.contains(AddressHeaderFlags::DadFailed),
     })
 }
 
@@ -312,7 +311,7 @@ fn neighbour_message(ip: IpAddr, interface: u32) -> NeighbourMessage {
     let mut message = NeighbourMessage::default();
     message.header.family = family(ip);
     message.header.ifindex = interface;
-    message.header.state = NeighbourState::None;
+    message.header.state = NeighbourState::empty();
     message.attributes.push(NeighbourAttribute::Destination(match ip {
         IpAddr::V4(ip) => NeighbourAddress::Inet(ip),
         IpAddr::V6(ip) => NeighbourAddress::Inet6(ip),

@@ -4,7 +4,7 @@ use std::io::{self, Read};
 use std::ops::ControlFlow;
 use std::time::Duration;
 
-use netlink_packet_core::{NLM_F_DUMP_INTR, NLM_F_REQUEST, NLMSG_DONE, NLMSG_ERROR};
+use netlink_packet_core::{NLM_F_DUMP_INTR, NLM_F_REQUEST};
 use socket2::{Domain, Protocol, Socket, Type};
 
 /// The kernel's datagrams are at most 32 KiB.
@@ -44,7 +44,7 @@ pub(super) fn exchange(
             let len = u32::from_ne_bytes(field(rest, 0)?) as usize;
             let reply = rest.get(..len.max(HEADER_BYTES)).ok_or(io::ErrorKind::InvalidData)?;
             is_consistent &= u16::from_ne_bytes(field(reply, 6)?) & NLM_F_DUMP_INTR == 0;
-            if matches!(u16::from_ne_bytes(field(reply, 4)?), NLMSG_ERROR | NLMSG_DONE) {
+            if matches!(u16::from_ne_bytes(field(reply, 4)?).into(), libc::NLMSG_ERROR | libc::NLMSG_DONE) {
                 return match field(reply, HEADER_BYTES).map_or(0, i32::from_ne_bytes) {
                     0.. => Ok(is_consistent),
                     code => Err(io::Error::from_raw_os_error(code.saturating_neg())),

@@ -69,7 +69,7 @@ pub(crate) fn is_in_own_subnet(address: Address) -> bool {
 
 fn is_answered(netlink: &Netlink, ip: IpAddr, interface: u32) -> io::Result<bool> {
     // A static entry is the operator's, and says nothing about a host.
-    if matches!(netlink.neighbour(ip, interface), Some(NeighbourState::Permanent | NeighbourState::Noarp)) {
+    if matches!(netlink.neighbour(ip, interface), Some(NeighbourState::Permanent | NeighbourState::NoArp)) {
         return Ok(false);
     }
     netlink.resolve(ip, interface)?;

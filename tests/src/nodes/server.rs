@@ -7,8 +7,8 @@ use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
 use fuser::{
-    BackgroundSession, Config, Errno, FileAttr, FileHandle, FileType, Filesystem, FopenFlags, Generation, INodeNo,
-    InitFlags, KernelConfig, LockOwner, MountOption, OpenFlags, ReplyAttr, ReplyData, ReplyEmpty, ReplyEntry,
+    BackgroundSession, Config, Errno, FallocateFlags, FileAttr, FileHandle, FileType, Filesystem, FopenFlags,
+    Generation, INodeNo, KernelConfig, LockOwner, MountOption, OpenFlags, ReplyAttr, ReplyData, ReplyEmpty, ReplyEntry,
     ReplyOpen, ReplyWrite, SessionACL, WriteFlags,
 };
 
@@ -101,7 +101,6 @@ impl Filesystem for Files {
         // block those of the other nodes.
         let _ = config.set_max_background(u16::MAX);
         let _ = config.set_congestion_threshold(u16::MAX);
-        let _ = config.add_capabilities(InitFlags::FUSE_ASYNC_DIO);
         Ok(())
     }
 
@@ -120,7 +119,7 @@ impl Filesystem for Files {
         }
     }
 
-    fn open(&self, _: &fuser::Request, _: INodeNo, _: OpenFlags, reply: ReplyOpen) {
+    fn open(&self, _: &fuser::Request, _: INodeNo, _: OpenFlags, _: bool, reply: ReplyOpen) {
         // No page cache; and several writes of a node at once, so that a held one does not block the others.
         reply.opened(FileHandle(0), FopenFlags::FOPEN_DIRECT_IO | FopenFlags::FOPEN_PARALLEL_DIRECT_WRITES);
     }
@@ -167,10 +166,14 @@ impl Filesystem for Files {
         _: FileHandle,
         offset_bytes: u64,
         len_bytes: u64,
-        mode: i32,
+        mode: FallocateFlags,
         reply: ReplyEmpty,
     ) {
-        match self.disk(inode).ok_or(Errno::EISDIR).and_then(|disk| disk.fallocate(mode, offset_bytes, len_bytes)) {
+        match self
+            .disk(inode)
+            .ok_or(Errno::EISDIR)
+            .and_then(|disk| disk.fallocate(mode.bits(), offset_bytes, len_bytes))
+        {
             Ok(()) => reply.ok(),
             Err(error) => reply.error(error),
         }

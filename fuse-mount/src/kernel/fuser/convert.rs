@@ -1,7 +1,7 @@
 //! Converts between the types of the filesystem and those of fuser.
 
 use fs_core::attr::{Attr, Caller, Capabilities, FileKind, NewTime, SetXattr};
-use fuser::{FileAttr, FileType, INodeNo, Request, TimeOrNow};
+use fuser::{FileAttr, FileType, INodeNo, Mode, Request, TimeOrNow, XattrFlags};
 
 use super::super::ioctl::{Ioctl, IoctlCaller};
 use super::super::{Errno, FuseNodeId, Process, capabilities, groups, linux};
@@ -19,8 +19,25 @@ impl From<Errno> for fuser::Errno {
     }
 }
 
+// Released callers use the same two conversions with the types of fuser 0.18.
+
+impl From<fuser_0_18::INodeNo> for FuseNodeId {
+    fn from(ino: fuser_0_18::INodeNo) -> Self {
+        Self(ino.0)
+    }
+}
+
+impl From<Errno> for fuser_0_18::Errno {
+    fn from(errno: Errno) -> Self {
+        Self::from_i32(errno.0)
+    }
+}
+
+/// The kernel's value for a request without a user or group. No process has this ID, so it grants nothing.
+const NO_ID: u32 = u32::MAX;
+
 pub(super) fn caller(request: &Request) -> Caller {
-    Caller { uid: request.uid(), gid: request.gid(), umask: 0 }
+    Caller { uid: request.uid().unwrap_or(NO_ID), gid: request.gid().unwrap_or(NO_ID), umask: 0 }
 }
 
 pub(super) fn process(request: &Request) -> Process {
@@ -29,22 +46,23 @@ pub(super) fn process(request: &Request) -> Process {
 
 /// The caller of a request that creates an inode. Without ACLs the kernel has applied the umask already, and applying
 /// it twice is harmless.
-pub(super) fn creator(request: &Request, umask: u32) -> Caller {
-    Caller { umask, ..caller(request) }
+pub(super) fn creator(request: &Request, umask: Mode) -> Caller {
+    Caller { umask: umask.bits().into(), ..caller(request) }
 }
 
 /// The caller of an ioctl. Its capabilities are read only for a privileged ioctl.
 pub(super) fn ioctl_caller(request: &Request, ioctl: &Ioctl) -> IoctlCaller {
+    let process = process(request);
     let capabilities =
-        if ioctl.is_privileged() { capabilities::of(request.pid(), request.uid()) } else { Capabilities::default() };
-    IoctlCaller { process: process(request), capabilities }
+        if ioctl.is_privileged() { capabilities::of(process.pid, process.caller.uid) } else { Capabilities::default() };
+    IoctlCaller { process, capabilities }
 }
 
 /// The options of a SETXATTR. The kernel reports whether to clear the setgid bit only in the extended request, which
-/// fuser misreads.
-pub(super) fn set_xattr(request: &Request, name: &[u8], flags: i32) -> Result<SetXattr, Errno> {
+/// this transport declines.
+pub(super) fn set_xattr(request: &Request, name: &[u8], flags: XattrFlags) -> Result<SetXattr, Errno> {
     Ok(SetXattr {
-        mode: linux::xattr_mode(flags.cast_unsigned())?,
+        mode: linux::xattr_mode(flags.bits().cast_unsigned())?,
         setgid: groups::setgid(name, request.pid()),
         counts_as: None,
     })
@@ -103,6 +121,20 @@ pub(super) fn file_type(kind: FileKind) -> FileType {
         FileKind::Symlink => FileType::Symlink,
         FileKind::Socket => FileType::Socket,
     }
+}
+
+/// The `st_mode` of a new inode.
+pub(super) fn mode(kind: FileType, permissions: Mode) -> u32 {
+    let kind = match kind {
+        FileType::NamedPipe => FileKind::Fifo,
+        FileType::CharDevice => FileKind::CharDevice,
+        FileType::Directory => FileKind::Directory,
+        FileType::BlockDevice => FileKind::BlockDevice,
+        FileType::RegularFile => FileKind::Regular,
+        FileType::Symlink => FileKind::Symlink,
+        FileType::Socket => FileKind::Socket,
+    };
+    kind.mode_bits() | u32::from(permissions.bits())
 }
 
 pub(super) fn new_time(time: TimeOrNow) -> NewTime {

@@ -1,4 +1,4 @@
-//! The transport that uses the fuser 0.18 library: an independent implementation of the protocol, against which tests
+//! The transport that uses the fuser library: an independent implementation of the protocol, against which tests
 //! check the native transport. docs/internals/testing.md lists its limits.
 
 use std::io;
@@ -56,10 +56,6 @@ impl<S: Service> FuserSession<S> {
     /// # Errors
     /// Those of reading from `/dev/fuse`, except the ones that signal an unmount.
     pub(super) fn run(self) -> io::Result<()> {
-        match self.inner.run() {
-            // Also a normal end: the connection was aborted during the read of a request.
-            Err(error) if error.kind() == io::ErrorKind::ConnectionAborted => Ok(()),
-            ended => ended,
-        }
+        self.inner.run()
     }
 }

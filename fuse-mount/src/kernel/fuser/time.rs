@@ -1,26 +1,24 @@
-//! Converts timestamps to and from fuser, which misreads those before 1970.
+//! Converts timestamps to and from the `SystemTime` of fuser.
 
 use std::time::{Duration, SystemTime};
 
 use fs_core::attr::Timestamp;
 
-/// Recovers the timestamp that the kernel sent from the time that fuser 0.18 computed.
-///
-/// The kernel sends −1.5 s as (−2 s, +0.5 s). fuser subtracts both parts from 1970 and arrives at −2.5 s. No
-/// information is lost, so this function splits the result the same way.
+/// The timestamp that the kernel sent. Its nanoseconds count forward also before 1970: −1.5 s is (−2 s, +0.5 s).
 pub(super) fn received(time: SystemTime) -> Timestamp {
-    match time.duration_since(SystemTime::UNIX_EPOCH) {
-        Ok(after) => Timestamp { sec: i64::try_from(after.as_secs()).unwrap_or(i64::MAX), nsec: after.subsec_nanos() },
-        Err(before) => {
-            let before = before.duration();
-            // 2⁶³, which does not fit, is the smallest time: its negation wraps to itself.
-            let sec = i64::try_from(before.as_secs()).map_or(i64::MIN, |sec| -sec);
-            Timestamp { sec, nsec: before.subsec_nanos() }
-        }
+    const SECOND_NS: i128 = 1_000_000_000;
+    // A `SystemTime` has 64 bits of seconds, so every conversion fits.
+    let nanoseconds = match time.duration_since(SystemTime::UNIX_EPOCH) {
+        Ok(after) => after.as_nanos().cast_signed(),
+        Err(before) => -before.duration().as_nanos().cast_signed(),
+    };
+    Timestamp {
+        sec: i64::try_from(nanoseconds.div_euclid(SECOND_NS)).unwrap_or(i64::MAX),
+        nsec: u32::try_from(nanoseconds.rem_euclid(SECOND_NS)).unwrap_or(0),
     }
 }
 
-/// The time that fuser encodes as exactly this timestamp. Its formula for replies is correct.
+/// The time that fuser encodes as exactly this timestamp.
 pub(super) fn to_send(time: Timestamp) -> SystemTime {
     let seconds = Duration::from_secs(time.sec.unsigned_abs());
     let whole = if time.sec < 0 {
@@ -38,16 +36,7 @@ pub(super) fn to_send(time: Timestamp) -> SystemTime {
 mod tests {
     use super::*;
 
-    /// The time that fuser 0.18 computes from the kernel's two fields.
-    fn misread(sec: i64, nsec: u32) -> SystemTime {
-        if sec >= 0 {
-            SystemTime::UNIX_EPOCH + Duration::new(sec.cast_unsigned(), nsec)
-        } else {
-            SystemTime::UNIX_EPOCH - Duration::new(sec.wrapping_neg().cast_unsigned(), nsec)
-        }
-    }
-
-    /// The two fields that fuser 0.18 sends for a time.
+    /// The two fields that fuser sends for a time.
     fn sent(time: SystemTime) -> (i64, u32) {
         match time.duration_since(SystemTime::UNIX_EPOCH) {
             Ok(after) => (i64::try_from(after.as_secs()).unwrap(), after.subsec_nanos()),
@@ -73,7 +62,7 @@ mod tests {
     #[test]
     fn times_before_1970_arrive_as_they_were_sent() {
         for (sec, nsec) in TIMES {
-            assert_eq!(received(misread(sec, nsec)), Timestamp { sec, nsec }, "{sec} {nsec}");
+            assert_eq!(received(to_send(Timestamp { sec, nsec })), Timestamp { sec, nsec }, "{sec} {nsec}");
         }
     }
 

@@ -8,14 +8,14 @@ use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::SystemTime;
 
-use fs_core::attr::SetAttr;
+use fs_core::attr::{SeekTarget, SetAttr};
 use fuser::{
-    BsdFileFlags, CopyFileRangeFlags, FileHandle, Filesystem, Generation, INodeNo, InitFlags, IoctlFlags, KernelConfig,
-    LockOwner, OpenFlags, PollEvents, PollFlags, PollNotifier, RenameFlags, ReplyAttr, ReplyCreate, ReplyData,
-    ReplyDirectory, ReplyDirectoryPlus, ReplyEmpty, ReplyEntry, ReplyIoctl, ReplyLseek, ReplyOpen, ReplyPoll,
-    ReplyStatfs, ReplyWrite, ReplyXattr, Request, TimeOrNow, WriteFlags,
+    CopyFileRangeFlags, FallocateFlags, FileHandle, FileType, Filesystem, Generation, INodeNo, InitFlags, IoctlFlags,
+    KernelConfig, LockOwner, Mode, OpenFlags, Owner, PollEvents, PollNotifier, RenameFlags, ReplyAttr,
+    ReplyCopyFileRange, ReplyCreate, ReplyData, ReplyDirectory, ReplyDirectoryPlus, ReplyEmpty, ReplyEntry, ReplyIoctl,
+    ReplyLseek, ReplyOpen, ReplyPoll, ReplyStatfs, ReplyWrite, ReplyXattr, Request, SecurityContext, Whence,
+    WriteFlags, XattrFlags,
 };
 
 use super::super::drive::OperationDriver;
@@ -28,14 +28,13 @@ use super::reply::{open_flags, send_attributes, send_empty, send_entry, send_siz
 
 /// This transport uses no file handles; the node ID identifies the file.
 const NO_HANDLE: FileHandle = FileHandle(0);
-/// The number of entries to look up for one READDIRPLUS reply. fuser does not reveal the size of its buffer.
+/// The number of entries to look up for one READDIRPLUS reply.
 const READDIRPLUS_ENTRIES_MAX: usize = 128;
 
 /// The capabilities that are requested if the kernel offers them. These are omitted on purpose:
 /// * `WRITEBACK_CACHE`: the kernel would own sizes and times.
 /// * `NO_OPEN_SUPPORT`: the daemon would miss `O_TRUNC` and the last close.
 /// * File locks: on one node the kernel's own are correct and interruptible.
-/// * `SETXATTR_EXT`: fuser accepts the flag and then misreads every SETXATTR.
 /// * `HANDLE_KILLPRIV`: after the daemon has cleared setuid, the kernel would keep its cached mode.
 /// * `ATOMIC_O_TRUNC`: the kernel would send the truncation before it notices that the file is being executed.
 const WANTED: InitFlags = InitFlags::FUSE_ASYNC_READ
@@ -72,6 +71,8 @@ impl<S: Service> FuserTransport<S> {
 
 impl<S: Service> Filesystem for FuserTransport<S> {
     fn init(&mut self, _request: &Request, config: &mut KernelConfig) -> io::Result<()> {
+        // Without it, the tests cover the rule for older kernels, which reads the caller's groups.
+        config.remove_capabilities(InitFlags::FUSE_SETXATTR_EXT);
         let offered = config.capabilities();
         let wanted = if self.options.acl { WANTED | WANTED_FOR_ACLS } else { WANTED };
         if let Err(missing) = config.add_capabilities(wanted & offered) {
@@ -111,28 +112,19 @@ impl<S: Service> Filesystem for FuserTransport<S> {
         &self,
         request: &Request,
         ino: INodeNo,
-        mode: Option<u32>,
-        uid: Option<u32>,
-        gid: Option<u32>,
-        size: Option<u64>,
-        atime: Option<TimeOrNow>,
-        mtime: Option<TimeOrNow>,
-        _ctime: Option<SystemTime>,
+        wanted: fuser::SetAttr,
         _handle: Option<FileHandle>,
-        _crtime: Option<SystemTime>,
-        _chgtime: Option<SystemTime>,
-        _bkuptime: Option<SystemTime>,
-        _flags: Option<BsdFileFlags>,
+        _drop_privileges: bool,
         reply: ReplyAttr,
     ) {
         let process = convert::process(request);
         let change = SetAttr {
-            permissions: mode.map(|mode| mode & 0o7777),
-            uid,
-            gid,
-            size_bytes: size,
-            atime: atime.map(convert::new_time),
-            mtime: mtime.map(convert::new_time),
+            permissions: wanted.mode.map(|mode| mode.bits().into()),
+            uid: wanted.uid,
+            gid: wanted.gid,
+            size_bytes: wanted.size,
+            atime: wanted.atime.map(convert::new_time),
+            mtime: wanted.mtime.map(convert::new_time),
             // The kernel clears setuid and setgid by a separate SETATTR.
             drop_privileges: false,
             counts_as: None,
@@ -156,20 +148,35 @@ impl<S: Service> Filesystem for FuserTransport<S> {
         request: &Request,
         parent: INodeNo,
         name: &OsStr,
-        mode: u32,
-        umask: u32,
+        kind: FileType,
+        permissions: Mode,
+        umask: Mode,
         rdev: u32,
+        _owner: Owner,
+        _labels: &[SecurityContext<'_>],
         reply: ReplyEntry,
     ) {
         let name = name.as_bytes().to_vec();
         let caller = convert::creator(request, umask);
+        let mode = convert::mode(kind, permissions);
         let rdev = linux::device_parts(rdev);
         self.drive(|service| async move {
             send_entry(reply, service.mknod(parent.into(), &name, mode, rdev, caller).await);
         });
     }
 
-    fn mkdir(&self, request: &Request, parent: INodeNo, name: &OsStr, mode: u32, umask: u32, reply: ReplyEntry) {
+    fn mkdir(
+        &self,
+        request: &Request,
+        parent: INodeNo,
+        name: &OsStr,
+        permissions: Mode,
+        umask: Mode,
+        _owner: Owner,
+        _labels: &[SecurityContext<'_>],
+        reply: ReplyEntry,
+    ) {
+        let mode = convert::mode(FileType::Directory, permissions);
         let name = name.as_bytes().to_vec();
         let caller = convert::creator(request, umask);
         self.drive(|service| async move {
@@ -187,7 +194,16 @@ impl<S: Service> Filesystem for FuserTransport<S> {
         self.drive(|service| async move { send_empty(reply, service.rmdir(parent.into(), &name).await) });
     }
 
-    fn symlink(&self, request: &Request, parent: INodeNo, name: &OsStr, target: &Path, reply: ReplyEntry) {
+    fn symlink(
+        &self,
+        request: &Request,
+        parent: INodeNo,
+        name: &OsStr,
+        target: &Path,
+        _owner: Owner,
+        _labels: &[SecurityContext<'_>],
+        reply: ReplyEntry,
+    ) {
         let name = name.as_bytes().to_vec();
         let caller = convert::caller(request);
         let target = target.as_os_str().as_bytes().to_vec();
@@ -204,6 +220,7 @@ impl<S: Service> Filesystem for FuserTransport<S> {
         new_parent: INodeNo,
         new_name: &OsStr,
         flags: RenameFlags,
+        _owner: Option<Owner>,
         reply: ReplyEmpty,
     ) {
         let mode = match linux::rename_mode(flags.bits()) {
@@ -228,7 +245,7 @@ impl<S: Service> Filesystem for FuserTransport<S> {
         });
     }
 
-    fn open(&self, request: &Request, ino: INodeNo, flags: OpenFlags, reply: ReplyOpen) {
+    fn open(&self, request: &Request, ino: INodeNo, flags: OpenFlags, _drop_privileges: bool, reply: ReplyOpen) {
         let flags = linux::open_flags(flags.0.cast_unsigned());
         let caller = convert::caller(request);
         self.drive(|service| async move {
@@ -244,15 +261,19 @@ impl<S: Service> Filesystem for FuserTransport<S> {
         request: &Request,
         parent: INodeNo,
         name: &OsStr,
-        mode: u32,
-        umask: u32,
-        flags: i32,
+        permissions: Mode,
+        umask: Mode,
+        flags: OpenFlags,
+        _drop_privileges: bool,
+        _owner: Owner,
+        _labels: &[SecurityContext<'_>],
         reply: ReplyCreate,
     ) {
+        let mode = convert::mode(FileType::RegularFile, permissions);
         let name = name.as_bytes().to_vec();
         let caller = convert::creator(request, umask);
-        let exclusive = linux::is_exclusive(flags.cast_unsigned());
-        let flags = linux::open_flags(flags.cast_unsigned());
+        let exclusive = linux::is_exclusive(flags.0.cast_unsigned());
+        let flags = linux::open_flags(flags.0.cast_unsigned());
         self.drive(|service| async move {
             match service.create(parent.into(), &name, mode, exclusive, flags, caller).await {
                 Ok((entry, opened)) => reply.created(
@@ -352,7 +373,7 @@ impl<S: Service> Filesystem for FuserTransport<S> {
                     let attr = convert::file_attr(&entry.attr, entry.attr.ino.get());
                     let generation = Generation(entry.attr.generation);
                     let text = OsStr::from_bytes(&name.name);
-                    !reply.add(attr.ino, name.cookie, text, &entry.valid, &attr, generation)
+                    !reply.add(name.cookie, text, &entry.valid, &attr, generation)
                 })
                 .await;
             match listed {
@@ -389,17 +410,17 @@ impl<S: Service> Filesystem for FuserTransport<S> {
         _request: &Request,
         ino: INodeNo,
         _handle: FileHandle,
-        offset: i64,
-        whence: i32,
+        offset: u64,
+        whence: Whence,
         reply: ReplyLseek,
     ) {
-        let target = match linux::seek_target(whence.cast_unsigned()) {
-            Ok(target) => target,
-            Err(errno) => return reply.error(errno.into()),
+        let target = match whence {
+            Whence::Data => SeekTarget::Data,
+            Whence::Hole => SeekTarget::Hole,
         };
         self.drive(|service| async move {
-            match service.seek(ino.into(), offset, target).await {
-                Ok(found) => reply.offset(found),
+            match service.seek(ino.into(), offset.cast_signed(), target).await {
+                Ok(found) => reply.offset(found.cast_unsigned()),
                 Err(errno) => reply.error(errno.into()),
             }
         });
@@ -411,8 +432,9 @@ impl<S: Service> Filesystem for FuserTransport<S> {
         ino: INodeNo,
         name: &OsStr,
         value: &[u8],
-        flags: i32,
+        flags: XattrFlags,
         _position: u32,
+        _clear_setgid: bool,
         reply: ReplyEmpty,
     ) {
         let name = name.as_bytes().to_vec();
@@ -450,11 +472,11 @@ impl<S: Service> Filesystem for FuserTransport<S> {
         _handle: FileHandle,
         offset: u64,
         length: u64,
-        mode: i32,
+        mode: FallocateFlags,
         reply: ReplyEmpty,
     ) {
         let caller = convert::caller(request);
-        let how = linux::allocation(mode.cast_unsigned());
+        let how = linux::allocation(mode.bits().cast_unsigned());
         let how = match how {
             Ok(how) => how,
             Err(errno) => return reply.error(errno.into()),
@@ -497,9 +519,8 @@ impl<S: Service> Filesystem for FuserTransport<S> {
         _request: &Request,
         _ino: INodeNo,
         _handle: FileHandle,
-        _notifier: PollNotifier,
         _events: PollEvents,
-        _flags: PollFlags,
+        _notifier: Option<PollNotifier>,
         reply: ReplyPoll,
     ) {
         reply.error(Errno::NOSYS.into());
@@ -516,20 +537,17 @@ impl<S: Service> Filesystem for FuserTransport<S> {
         target_offset: u64,
         length: u64,
         flags: CopyFileRangeFlags,
-        reply: ReplyWrite,
+        reply: ReplyCopyFileRange,
     ) {
         if !flags.is_empty() {
             return reply.error(Errno::INVAL.into());
         }
         let caller = convert::caller(request);
-        // The reply has a 32-bit count. fuser does not know `COPY_FILE_RANGE_64`, so the kernel falls back to this
-        // request.
-        let length = length.min(u64::from(u32::MAX));
         self.drive(|service| async move {
             let source = (source.into(), source_offset);
             let target = (target.into(), target_offset);
             match service.copy_file_range(source, target, length, caller, Interruption::never()).await {
-                Ok(copied) => reply.written(u32::try_from(copied).unwrap_or(u32::MAX)),
+                Ok(copied) => reply.copied(copied),
                 Err(errno) => reply.error(errno.into()),
             }
         });

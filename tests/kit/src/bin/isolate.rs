@@ -9,6 +9,8 @@
 use std::os::unix::fs::symlink;
 use std::path::Path;
 use std::process::{Command, ExitCode};
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::{Duration, Instant};
 use std::{fs, io};
 
@@ -145,7 +147,7 @@ fn run() -> io::Result<bool> {
     process::set_child_subreaper(Some(process::getpid()))?;
     // These go to the whole process group. They end the test, and this process stays to clean up.
     for signal in [libc::SIGINT, libc::SIGTERM, libc::SIGHUP] {
-        signal_hook::flag::register(signal, Default::default())?;
+        signal_hook::flag::register(signal, Arc::<AtomicBool>::default())?;
     }
     let mut command = Command::new(program);
     command.args(arguments);

@@ -90,7 +90,7 @@ impl Filesystem for Device {
         reply.attr(&Duration::ZERO, &attributes(ino));
     }
 
-    fn open(&self, _: &Request, _: INodeNo, _: OpenFlags, reply: ReplyOpen) {
+    fn open(&self, _: &Request, _: INodeNo, _: OpenFlags, _: bool, reply: ReplyOpen) {
         let mut state = self.0.lock();
         (state.opens, state.armed, state.allows_release) = (state.opens + 1, Some(Instant::now()), false);
         reply.opened(FileHandle(state.opens.into()), FopenFlags::FOPEN_DIRECT_IO);
