@@ -14,7 +14,7 @@ from api_syntax import Json, Syntax, variant
 
 Listing = dict[str, set[str]]
 
-FORMAT_VERSION = 57
+FORMAT_VERSION = 61
 # Starts the only kind of fact that may go but not come.
 REQUIRED = "requires "
 # Starts the name of a type that has no public path.

@@ -150,7 +150,7 @@ pub fn lunfs() -> &'static Path {
 fn build(package: &str, binary: &str) -> PathBuf {
     let me = std::env::current_exe().unwrap();
     let profile_dir =
-        me.ancestors().find(|dir| dir.join("deps").is_dir()).expect("a test runs below target").to_owned();
+        me.ancestors().find(|dir| dir.join(".cargo-lock").exists()).expect("a test runs below target").to_owned();
     let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
     let mut command = std::process::Command::new(cargo);
     command.args(["build", "-p", package, "--bin", binary]).current_dir(repository());
