@@ -169,6 +169,11 @@ async fn unresponsive_peers_block_neither_commits_nor_unmount() {
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
 
+    // Without this glock, the unmount leaves the node's statfs changes to the next mount, which fsck.gfs2 reports.
+    while peers.held.lock().get(&fs.statfs_lock()) != Some(&Mode::Exclusive) {
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
+
     write_all(&fs, kept, 0, &pattern(4, 100_000)).await.unwrap();
     peers.are_unresponsive.send_replace(true);
     close(fs, &disk, "unmounted while others do not answer").await;
