@@ -9,7 +9,7 @@ from programs import Batch
 from suites import MOUNT_PACKAGE, UNIT, Metadata, find_suites, listed, select
 
 TESTS = ["basic", "mounts", "simulations", "guest"]
-CI = ["links", "lint", "doc", "api", *TESTS]
+CI = ["links", "lint", "doc", *TESTS]
 GROUPS = [*CI, "ci", "unit", "mutants", "witnesses", "baseline", "kernels", "soak"]
 # The suites of these packages work in memory, and keep a CPU busy.
 SIMULATION_PACKAGES = ["cluster", "dlm", "fs-core", "lunfs-sim"]

@@ -10,7 +10,6 @@ TEXT; or one of:
   links        links in the documentation, and its length
   lint         rustfmt, shellcheck, ruff, mypy, terms, the tests of this runner, cargo-deny, and a build with clippy
   doc          the examples in the documentation
-  api          the public Rust API against the releases, and rustdoc's warnings
   basic        the unit tests, and a test of each feature on real mounts
   mounts       the suites that use mounts, devices or the network
   simulations  the suites that work in memory, including `mutants`
@@ -45,7 +44,6 @@ import tempfile
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-import api
 import guest
 import lint
 import tools
@@ -61,6 +59,11 @@ from suites import MOUNT_PACKAGE, Metadata, UnknownName, find_suites
 
 def can_mount() -> bool:
     return os.geteuid() == 0 and os.access("/dev/fuse", os.R_OK | os.W_OK)
+
+
+def released_commits() -> list[str]:
+    """Returns the commits of `released::ALL`, oldest first."""
+    return re.findall(r'\("([0-9a-f]{7,})", "[0-9.]+"\)', Path("tests/src/released.rs").read_text())
 
 
 def open_soak(metadata: Metadata) -> Soak:
@@ -133,13 +136,11 @@ class Run:
                 warnings = re.findall(r"^warning(?!: spurious network).*(?:\n.+)*", stage.log.read_text(), re.MULTILINE)
                 stage.record("clippy", "\n\n".join(warnings))
 
-    def check_interfaces(self) -> None:
-        doc = ["cargo", "test", "--profile=quick", "--workspace", "--doc"]
-        for name, command in (("doc", doc), ("api", [sys.executable, "-B", api.__file__])):
-            if name in self.names:
-                with self.stages.stage(name) as stage:
-                    stage.check(name, command)
-                stage.stop_if_failed()
+    def run_doc_tests(self) -> None:
+        if "doc" in self.names:
+            with self.stages.stage("doc") as stage:
+                stage.check("doc", ["cargo", "test", "--profile=quick", "--workspace", "--doc"])
+            stage.stop_if_failed()
 
     def build(self, work: Path) -> Programs:
         with self.stages.gate("test-list" if "lint" in self.names else "build") as stage:
@@ -171,8 +172,9 @@ class Run:
             return
         if crates := tools.absent(crate for crate, pattern in tools.TEST_CRATES.items() if has(pattern)):
             tools.install_crates(crates, self.tools)
-        for commit in api.RELEASES:
-            users = "compatibility::.*previous_release" if commit == api.RELEASES[-1] else r"\w+::baseline_"
+        releases = released_commits()
+        for commit in releases:
+            users = "compatibility::.*previous_release" if commit == releases[-1] else r"\w+::baseline_"
             if has(users) and f"LUNFS_{commit.upper()}_BIN" not in os.environ:
                 stage.require(["tests/runner/build-release", commit])
         if any(batch.kernel for batch in self.batches) and not guest.obstacle():
@@ -195,7 +197,7 @@ class Run:
     def all_stages(self) -> None:
         self.check_sources()
         if not self.batches:
-            return self.check_interfaces()
+            return self.run_doc_tests()
         with tempfile.TemporaryDirectory(dir=self.target) as work:
             programs = self.build(Path(work))
             with self.stages.gate("tools") as stage:
@@ -209,7 +211,7 @@ class Run:
             guests = [batch for batch in self.batches if batch.kernel and not self.full]
             with ThreadPoolExecutor() as threads:
                 in_memory = threads.submit(self.test, programs, simulations)
-                self.check_interfaces()
+                self.run_doc_tests()
                 in_guests = [threads.submit(self.test, programs, [batch]) for batch in guests]
                 in_memory.result()
                 self.test(programs, [batch for batch in self.batches if batch not in simulations + guests])

@@ -41,6 +41,8 @@ TERMS = {
 INFORMAL = [(re.compile(rf"\b({words})\b", re.IGNORECASE), advice) for words, advice in TERMS.items()]
 INFORMAL.append((re.compile(r"(^|[.:;] )[Ww]ho "), "the actor"))
 ANY_INFORMAL = re.compile("|".join(TERMS) + "|who", re.IGNORECASE)
+# The names of earlier releases that remain outside the files `compat.rs`.
+OLD_NAMES = {"hear"}
 
 COMMENT = re.compile(r"(?:^ *//.*\n)+|(?<=[;,{] )//.*", re.MULTILINE)
 DECLARATION = re.compile(r"^ *(?:pub\S* |async |const )*(?:fn|struct|enum|trait|type|mod|const) (\w+)", re.MULTILINE)
@@ -53,30 +55,24 @@ def problems(text: str) -> Iterator[str]:
                 yield f'"{match.group().strip(".:; ")}"; use: {advice}'
 
 
-def findings(source: str, released: set[str]) -> Iterator[tuple[int, str]]:
-    """Yields line and problem. Text in backticks and names that a release has made public are exempt."""
+def findings(source: str, has_old_names: bool) -> Iterator[tuple[int, str]]:
+    """Yields line and problem. Text in backticks is exempt, and so are the declarations of a file of old names."""
     for comment in COMMENT.finditer(source):
         text = " ".join(line.strip().lstrip("/! ") for line in comment.group().splitlines())
         for problem in problems(re.sub(r"`[^`]*`", "X", text)):
             yield source.count("\n", 0, comment.start()) + 1, problem
     for declaration in DECLARATION.finditer(source):
-        if (name := declaration.group(1)) not in released:
+        if (name := declaration.group(1)) not in OLD_NAMES and not has_old_names:
             for problem in problems(re.sub(r"_|(?<=[a-z])(?=[A-Z])", " ", name)):
                 yield source.count("\n", 0, declaration.start()) + 1, f"{name}: {problem}"
 
 
-def released_names() -> set[str]:
-    lines = [line for listing in Path("tests/fixtures").glob("*/api.tsv") for line in listing.read_text().splitlines()]
-    return {line.split("\t")[0].rpartition("::")[2] for line in lines}
-
-
 def main() -> int:
-    released = released_names()
     command = ["git", "ls-files", "-z", "--cached", "--others", "--exclude-standard", "*.rs"]
     status = 0
     for name in subprocess.check_output(command, text=True).split("\0"):
         if Path(name).is_file():
-            for line, problem in findings(Path(name).read_text(), released):
+            for line, problem in findings(Path(name).read_text(), name.endswith("/compat.rs")):
                 print(f"{name}:{line}: {problem}")
                 status = 1
     return status

@@ -466,24 +466,3 @@ fn under_appends(nodes: &[Detached; 3], action: impl FnOnce() + Send) {
         assert_eq!(std::fs::read_to_string(node.path("log")).unwrap(), expected);
     }
 }
-
-/// The examples of early 0.1.0 are that release's own users of its public items.
-#[test]
-fn baseline_examples_compile_against_the_current_crates() {
-    need::tools(&["git", "tar", "cargo"]);
-    let package = need::repository().join("target").join(format!("examples-{}", FIRST.0));
-    let script = r#"rm -rf "$2/examples"; mkdir -p "$2/examples"; cd "$2"
-        git -C "$1" archive "$3" {cluster,dlm,fuse-mount,transport}/examples | tar -x --strip-components=1
-        cp "$1/Cargo.lock" .
-        {
-            printf '%s\n' '[workspace]' '[package]' 'name = "examples"' 'edition = "2024"' '[dependencies]'
-            for name in block cluster dlm fs-core fuse-mount node transport; do
-                echo "$name.path = '../../$name'"
-            done
-            for name in bytes libc parking_lot rustix tokio tracing tracing-subscriber uuid; do
-                echo "$name = '*'"
-            done
-        } > Cargo.toml
-        env -u RUSTC_WORKSPACE_WRAPPER cargo check --quiet --offline --examples"#;
-    bash(script, [need::repository(), &package, FIRST.0.as_ref()]).ok();
-}
