@@ -7,8 +7,14 @@ use crate::need;
 use crate::scratch::Scratch;
 
 /// The commit and the version of each release, oldest first.
-pub const ALL: [(&str, &str); 5] =
-    [("f1ef123", "0.1.0"), ("678aa35", "0.1.0"), ("d7090fa5", "0.2.0"), ("56920390", "0.3.0"), ("823cf860", "0.4.0")];
+pub const ALL: [(&str, &str); 6] = [
+    ("f1ef123", "0.1.0"),
+    ("678aa35", "0.1.0"),
+    ("d7090fa5", "0.2.0"),
+    ("56920390", "0.3.0"),
+    ("823cf860", "0.4.0"),
+    ("0fd96f33", "0.5.0"),
+];
 
 /// The program that `LUNFS_{COMMIT}_BIN` names, or one built from `commit`. The first release does not know
 /// `dead_after`, so the test's mounts keep the default.

@@ -197,6 +197,33 @@ fn the_scrub_record_of_0_4_0_survives_and_its_receipts_hide_no_later_change() {
     }
 }
 
+#[test]
+fn an_unmanaged_service_of_0_5_0_starts_only_when_it_is_managed_again() {
+    needs();
+    expect_evictions();
+    let _watchdog = Watchdog::minutes("the stored state of 0.5.0", 5);
+    for name in ["state-clean", "state-crashed"] {
+        let scratch = Scratch::new(name);
+        let volume = Volume::existing(unpack("0fd96f33", &format!("{name}.img"), &scratch));
+        if name == "state-crashed" {
+            bash(r#""$1" evict "$2" one --confirm-dead"#, [need::lunfs(), volume.image()]).ok();
+        }
+        let mount = Mount::foreground(&volume, &scratch.path("mnt"), "node=new,services");
+        let service = |words: &str| bash(&format!(r#"cd "$2"; "$1" service {words}"#), [need::lunfs(), scratch.dir()]);
+        let await_states = |expected: [[&str; 2]; 3]| {
+            until(&format!("the services are {expected:?}"), Duration::from_secs(60), || {
+                let list = service("list mnt").stdout.split_whitespace().collect::<Vec<_>>().join(" ");
+                expected.iter().all(|[name, state]| format!(" {list}").contains(&format!(" {name} state {state} ")))
+            });
+        };
+        await_states([["managed", "running"], ["unmanaged", "stopped"], ["disabled", "disabled"]]);
+        service("manage mnt unmanaged").ok();
+        await_states([["managed", "running"], ["unmanaged", "running"], ["disabled", "disabled"]]);
+        mount.umount();
+        volume.assert_consistent();
+    }
+}
+
 /// Files and directories created on `writer` are the same on `reader`, also where `reader` has cached older contents.
 fn assert_files_are_coherent(writer: &Path, reader: &Path, name: &str) {
     std::fs::create_dir(writer.join(name)).unwrap();

@@ -164,7 +164,7 @@ fn baseline_nodes_are_upgraded_one_by_one_and_the_service_keeps_running() {
 }
 
 #[test]
-fn a_node_of_0_4_blocks_unmanage_and_never_starts_a_service_that_is_unmanaged() {
+fn baseline_node_of_0_4_blocks_unmanage_and_never_starts_a_service_that_is_unmanaged() {
     const OPTIONS: &str = "services,dead_after=120";
     need::root_and_fuse();
     let (old, new) = (released::program("823cf860"), need::lunfs());
