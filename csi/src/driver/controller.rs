@@ -21,7 +21,7 @@ use super::messages::{
     Reference, Snapshot, SnapshotMessage, Topology, ValidateVolumeCapabilitiesRequest,
     ValidateVolumeCapabilitiesResponse, Volume, VolumeCapability, VolumeContentSource,
 };
-use super::parameters::{OF_SIDECARS, POINT_IN_TIME, Parameters, is_point_in_time};
+use super::parameters::{Parameters, SnapshotParameters, is_point_in_time, refuse_parameters};
 use super::pool::{OrStatus, Pool, create_beneath, ignore, open_beneath};
 use super::trash::{self, TRASH, Trash};
 use super::volume_id::{ARCHIVE, SNAPSHOTS, VOLUMES, VolumeId};
@@ -125,8 +125,9 @@ impl Controller {
         Ok(())
     }
 
-    /// The caller may resume the application once it has the handle. A long copy returns that early only if it shows one
-    /// moment, which then comes later. Any other copy relies on the application's backup mode until it is complete.
+    /// Callers end the application's backup mode once they have the handle, so it follows the cut, which is the end of
+    /// the copy. A copy that outlasts the call gives `DeadlineExceeded`: the snapshotter then records no handle, and
+    /// repeats the call, which joins the same copy.
     pub(super) async fn create_snapshot(
         &self,
         request: CreateSnapshotRequest,
@@ -134,11 +135,10 @@ impl Controller {
     ) -> tonic::Result<SnapshotMessage> {
         let name = VolumeId::of_name(&request.name)?.to_string();
         let source = VolumeId::parse(&request.source_volume_id)?;
-        refuse_parameters(request.parameters.keys().filter(|key| *key != POINT_IN_TIME))?;
-        let is_point_in_time = is_point_in_time(&request.parameters)?;
+        let SnapshotParameters { is_point_in_time, has_early_handle } = SnapshotParameters::parse(&request.parameters)?;
         let order =
             Order { source: source.clone(), parent: SNAPSHOTS, name: name.clone(), size: None, is_point_in_time };
-        let is_complete = if is_point_in_time {
+        let is_complete = if has_early_handle {
             self.copies.is_complete(order, timeout).await
         } else {
             self.copies.ensure(order, timeout).await.map(|()| true)
@@ -206,11 +206,6 @@ fn required(capabilities: &[VolumeCapability]) -> tonic::Result<&[VolumeCapabili
 
 fn check(capabilities: &[VolumeCapability]) -> tonic::Result<()> {
     capabilities.iter().try_for_each(|capability| Access::parse(capability, Code::InvalidArgument).map(drop))
-}
-
-fn refuse_parameters<'a>(mut keys: impl Iterator<Item = &'a String>) -> tonic::Result<()> {
-    let unknown = keys.find(|key| !key.starts_with(OF_SIDECARS));
-    unknown.map_or(Ok(()), |key| Err(Status::invalid_argument(format!("unknown parameter '{key:.64}'"))))
 }
 
 fn source_of(source: &VolumeContentSource) -> tonic::Result<VolumeId> {

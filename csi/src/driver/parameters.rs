@@ -11,16 +11,49 @@ use super::labels;
 use super::volume_id::VolumeId;
 
 /// The prefix of the parameters that the sidecars add.
-pub(super) const OF_SIDECARS: &str = "csi.storage.k8s.io/";
-pub(super) const POINT_IN_TIME: &str = "pointInTime";
+const OF_SIDECARS: &str = "csi.storage.k8s.io/";
+const POINT_IN_TIME: &str = "pointInTime";
+const EARLY_HANDLE: &str = "earlyHandle";
 
-/// Whether a copy must show one moment.
-pub(super) fn is_point_in_time(given: &BTreeMap<String, String>) -> tonic::Result<bool> {
-    let value = given.get(POINT_IN_TIME).map_or("true", String::as_str);
-    let invalid = format!("parameter '{POINT_IN_TIME}' is '{value:.64}': expected 'true' or 'false'");
+fn flag(given: &BTreeMap<String, String>, key: &str, default: bool) -> tonic::Result<bool> {
+    let Some(value) = given.get(key) else { return Ok(default) };
+    let invalid = format!("parameter '{key}' is '{value:.64}': expected 'true' or 'false'");
     value.parse().map_err(|_| Status::invalid_argument(invalid))
 }
 
+/// Whether a copy must show one moment.
+pub(super) fn is_point_in_time(given: &BTreeMap<String, String>) -> tonic::Result<bool> {
+    flag(given, POINT_IN_TIME, true)
+}
+
+/// The parameters of a VolumeSnapshotClass.
+pub(super) struct SnapshotParameters {
+    pub(super) is_point_in_time: bool,
+    /// A long copy returns its handle before it is cut.
+    pub(super) has_early_handle: bool,
+}
+
+impl SnapshotParameters {
+    pub(super) fn parse(given: &BTreeMap<String, String>) -> tonic::Result<Self> {
+        refuse_parameters(given.keys().filter(|key| ![POINT_IN_TIME, EARLY_HANDLE].contains(&key.as_str())))?;
+        let (is_point_in_time, has_early_handle) = (is_point_in_time(given)?, flag(given, EARLY_HANDLE, false)?);
+        if has_early_handle && !is_point_in_time {
+            return Err(Status::invalid_argument(format!(
+                "parameter '{EARLY_HANDLE}' ends the application's backup mode, on which a copy without \
+                 '{POINT_IN_TIME}' relies; remove one of them"
+            )));
+        }
+        Ok(Self { is_point_in_time, has_early_handle })
+    }
+}
+
+/// Refuses all parameters except those of the sidecars.
+pub(super) fn refuse_parameters<'a>(mut keys: impl Iterator<Item = &'a String>) -> tonic::Result<()> {
+    let unknown = keys.find(|key| !key.starts_with(OF_SIDECARS));
+    unknown.map_or(Ok(()), |key| Err(Status::invalid_argument(format!("unknown parameter '{key:.64}'"))))
+}
+
+/// The parameters of a StorageClass.
 #[derive(Debug, Default)]
 pub(super) struct Parameters {
     owner: Option<Uid>,

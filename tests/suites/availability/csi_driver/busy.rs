@@ -196,26 +196,34 @@ fn beside_a_node_of_0_3_0_a_busy_file_is_named_and_a_retry_copies_only_changes()
 }
 
 #[test]
-fn a_long_copy_returns_its_handle_or_its_progress_and_a_blocked_one_names_the_pool() {
+fn a_long_copy_returns_a_handle_only_on_request_and_a_blocked_one_names_the_pool() {
     const READY: u32 = 5;
     let mut site = Site::new("csi-progress");
     site.ok(&create("a", MIB));
     let call = snapshot("s", "a");
     run(need::lunfs(), ["freeze".as_ref(), site.mounts[0].dir()]).ok();
-    // Its handle would end the application's backup mode.
-    let waived = snapshot("waived", "a").with(4, EMPTY.with(1, "pointInTime").with(2, "false"));
+    let with = |call: Call, key: &str, value: &str| call.with(4, EMPTY.with(1, key).with(2, value));
+    let waived = with(snapshot("waived", "a"), "pointInTime", "false");
+    let early = with(snapshot("early", "a"), "earlyHandle", "true");
     for _ in 0..2 {
-        let (code, message) = site.controller.call_within("100m", &waived).unwrap_err();
-        assert!(code == DEADLINE_EXCEEDED && message.contains("is in progress"), "{message}");
-        let early = site.controller.call_within("100m", &call).unwrap().message(1);
-        assert_eq!((early.text(2), early.number(1), early.number(READY)), ("s".to_owned(), 0, 0));
+        // A handle would end the application's backup mode.
+        for call in [&call, &waived] {
+            let (code, message) = site.controller.call_within("100m", call).unwrap_err();
+            assert!(code == DEADLINE_EXCEEDED && message.contains("is in progress"), "{message}");
+        }
+        let handle = site.controller.call_within("100m", &early).unwrap().message(1);
+        assert_eq!((handle.text(2), handle.number(1), handle.number(READY)), ("early".to_owned(), 0, 0));
     }
+    assert!(site.fails(INVALID_ARGUMENT, &with(waived, "earlyHandle", "true")).contains("backup mode"));
+    assert!(site.fails(INVALID_ARGUMENT, &with(call.clone(), "earlyHandle", "yes")).contains("expected"));
     site.fails(ABORTED, &Call("Controller/DeleteSnapshot", EMPTY.with(1, "s")));
     site.controller.process.kill().unwrap();
     site.controller = Plugin::start(site.scratch.dir(), "controller", "200ms");
     let names_pool = |(code, message): (i32, String)| code == DEADLINE_EXCEEDED && message.contains("FROZEN");
     until("the error names the pool", WAIT_MAX, || site.controller.call_within("20M", &call).is_err_and(names_pool));
     run(need::lunfs(), ["thaw".as_ref(), site.mounts[0].dir()]).ok();
-    until("a retry succeeds", WAIT_MAX, || site.call(&call).is_ok_and(|it| it.message(1).number(READY) == 1));
-    assert_eq!(site.call(&call).unwrap().message(1).number(1), MIB);
+    for call in [&call, &early] {
+        until("a retry succeeds", WAIT_MAX, || site.call(call).is_ok_and(|it| it.message(1).number(READY) == 1));
+        assert_eq!(site.call(call).unwrap().message(1).number(1), MIB);
+    }
 }
