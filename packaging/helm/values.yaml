@@ -57,9 +57,9 @@ kubeletDir: /var/lib/kubelet
 stateDir: /var/lib/lunfs
 
 sidecars:
-  provisioner: registry.k8s.io/sig-storage/csi-provisioner:v5.3.0
-  resizer: registry.k8s.io/sig-storage/csi-resizer:v1.14.0
-  snapshotter: registry.k8s.io/sig-storage/csi-snapshotter:v8.3.0
+  provisioner: registry.k8s.io/sig-storage/csi-provisioner:v6.4.1
+  resizer: registry.k8s.io/sig-storage/csi-resizer:v2.3.1
+  snapshotter: registry.k8s.io/sig-storage/csi-snapshotter:v8.7.1
 
 # For each container. The pool's daemon runs outside the pods.
 resources:

@@ -80,6 +80,9 @@ spec:
             {{- else if eq $name "resizer" }}
             # Expansion is online, so the resizer need not watch all pods.
             - --handle-volume-inuse-error=false
+            {{- else }}
+            # The driver has no group snapshots, and its account may not list them.
+            - --feature-gates=CSIVolumeGroupSnapshot=false
             {{- end }}
           securityContext:
             readOnlyRootFilesystem: true
