@@ -41,6 +41,12 @@ mutant::declare! {
         LoseWrittenPages,
         /// A write-through waits at the freeze barrier although its file has cached pages.
         WriteAtFreezeBarrier,
+        /// A blocked invalidation admits the READs of a file whose cache a freeze has emptied.
+        RefillFrozenFile,
+        /// A probe waits for the glock of the root, for the permission check that precedes its open.
+        ProbeLocksRoot,
+        /// An invalidation waits without limit for a READ that waits for a probe.
+        AwaitOverdueRead,
         /// A write-through always records the pages as cached that it has not brought up to date.
         CacheLockedPage,
         /// An invalidation that READs keep blocking sends its next notification at once.

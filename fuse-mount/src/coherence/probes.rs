@@ -1,5 +1,8 @@
 //! Runs *probes*: system calls on the daemon's own mount that show which attributes the kernel has cached, or force a
 //! lookup.
+//!
+//! A READ or WRITE runs probes while it has pages locked, and so in the place of its file in the lock order. A probe
+//! therefore waits for no glock but that of its own inode, and one with `Action::Nothing` for no lock at all.
 
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Weak};
@@ -33,6 +36,14 @@ impl KernelCache {
 
     pub(super) fn serves_probe(&self) -> bool {
         self.running_probe().is_some()
+    }
+
+    /// Whether the running request is the permission check of the root with which a probe of another inode begins.
+    /// A peer may hold the root's glock while it waits for that inode, so the reply must not need it.
+    pub(super) fn serves_probe_of_other(&self, node: FuseNodeId) -> bool {
+        node == FuseNodeId::ROOT
+            && self.running_probe().is_some_and(|probe| probe.node != node)
+            && !mutant!(ProbeLocksRoot)
     }
 
     /// Whether the running request is that of a probe which lowers the kernel's size to `size`.

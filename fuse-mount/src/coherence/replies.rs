@@ -127,6 +127,12 @@ impl Coherence {
         if let Some(reply) = cache.forced_getattr_reply(node) {
             return reply;
         }
+        if cache.serves_probe_of_other(node) {
+            cache.yield_to_barrier(node).await;
+            if let Some(reply) = cache.directory_placeholder(node) {
+                return Ok(reply);
+            }
+        }
         if !cache.serves_probe() {
             cache.yield_to_invalidation(node).await;
         }

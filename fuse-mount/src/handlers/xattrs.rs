@@ -36,8 +36,8 @@ impl Handlers {
     pub async fn getxattr(&self, node: FuseNodeId, name: &[u8]) -> Result<Vec<u8>, Errno> {
         let ino = self.inode(node)?;
         if name.starts_with(ACL_PREFIX) {
-            // A forced lookup must not wait for a glock. The kernel does not cache this error.
-            if self.coherence.serves_privileged_lookup() {
+            // A probe must not wait for this glock. The kernel does not cache the error.
+            if self.coherence.serves_privileged_check(node) {
                 return Err(Errno(libc::EACCES));
             }
             self.coherence.note_acl_read(node);

@@ -31,6 +31,18 @@ fn a_shipped_lookup_does_not_overtake_the_kernel_of_its_server() {
     }
 }
 
+/// Either guard alone prevents the deadlock of a READ's probe with an unlink in the root.
+#[test]
+fn nodes_that_replace_the_same_files_make_progress() {
+    let is_suitable = |seed: &u64| (setup(*seed).focus, setup(*seed).scenario) == (Focus::Churn, Scenario::Steady);
+    let hangs =
+        |seed: &u64| run(*seed, "ProbeLocksRoot,AwaitOverdueRead").violation.is_some_and(|it| it.contains("hang"));
+    let seed = (1..).filter(is_suitable).take(20).find(hangs).expect("no run reaches the deadlock");
+    for mutants in ["", "ProbeLocksRoot"] {
+        assert_eq!(run(seed, mutants).violation, None, "seed {seed} with [{mutants}]");
+    }
+}
+
 #[test]
 fn a_seed_determines_the_trace() {
     for kind in [(Focus::Mixed, Scenario::Calm), (Focus::Mixed, Scenario::Kills), (Focus::Locks, Scenario::Kills)] {
@@ -93,6 +105,9 @@ fn scripted_races_detect_their_mutant_on_each_affected_kernel() {
         (Script::AppendBesideRefresh, "GrowDuringRefresh", None),
         (Script::RefreshBesideLookup, "ResizeInLookup", None),
         (Script::FreezeBesideStore, "WriteAtFreezeBarrier", OLD),
+        (Script::FreezeBesideRefill, "RefillFrozenFile", OLD),
+        (Script::UnlinkBesideProbe, "ProbeLocksRoot", None),
+        (Script::WriteBesideStuckProbe, "AwaitOverdueRead", None),
         (Script::FreezeBesideWrites, "CacheReadWrite,CacheLockedPage", None),
         (Script::WritesBesideRefaults, "InvalidateWithoutPause", None),
         (Script::Blackout, "IgnoreBlockedPages", None),

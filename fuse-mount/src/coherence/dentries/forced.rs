@@ -125,8 +125,13 @@ impl KernelCache {
         if probe.lookup.as_ref()?.checks.fetch_add(1, Ordering::SeqCst) == 0 {
             return Some(Err(Errno::STALE));
         }
+        self.directory_placeholder(node).map(Ok)
+    }
+
+    /// A reply to GETATTR that the kernel will discard. It checks permissions by its former attributes then.
+    pub(in super::super) fn directory_placeholder(&self, node: FuseNodeId) -> Option<Attributes> {
         let entry = self.placeholder(CachedTarget { node, generation: 0, kind: FileKind::Directory })?;
-        Some(Ok(Attributes { attr: entry.attr, valid: Duration::ZERO }))
+        Some(Attributes { attr: entry.attr, valid: Duration::ZERO })
     }
 }
 
@@ -144,9 +149,11 @@ impl Coherence {
         (name == b".").then_some(Err(Errno::STALE))
     }
 
-    /// Whether the running request comes from a forced lookup that passes permission checks by a capability.
-    pub(crate) fn serves_privileged_lookup(&self) -> bool {
-        let probe = self.shared().and_then(|cache| cache.running_probe());
-        probe.is_some_and(|probe| probe.lookup.is_some()) && rustix::process::geteuid().is_root()
+    /// Whether the running request is a probe's permission check of `node` that needs no ACL. A capability passes it,
+    /// or else the probe could not open its inode by handle anyway.
+    pub(crate) fn serves_privileged_check(&self, node: FuseNodeId) -> bool {
+        let Some(cache) = self.shared() else { return false };
+        let is_forced = cache.running_probe().is_some_and(|probe| probe.lookup.is_some());
+        is_forced && rustix::process::geteuid().is_root() || cache.serves_probe_of_other(node)
     }
 }

@@ -25,8 +25,10 @@ use crate::kernel::{FuseNodeId, Notifier};
 use crate::proxy::{self, CallKind};
 use crate::system::mountinfo::{self, FsId};
 
-/// Limits the concurrent probes. Each occupies a blocking thread, and invalidations need some of those too.
-const RUNNING_MAX: usize = 256;
+/// Limit the concurrent probes that can wait for a lock, and those that cannot. Each occupies a blocking thread, and
+/// invalidations need some of those too.
+const WAITING_MAX: usize = 256;
+const IMMEDIATE_MAX: usize = 32;
 /// A forced lookup counts as failed if it has neither ended nor blocked after this time.
 const LOOKUP_MAX: Duration = Duration::from_secs(2);
 /// The interval at which the thread of a forced lookup is inspected.
@@ -63,13 +65,16 @@ type ProbeResult = Result<(u64, u32, u32, u16, (i64, u32)), i32>;
 /// In the proxy: the mount point at which the mount was last found.
 static MOUNT_POINT: Mutex<PathBuf> = Mutex::new(PathBuf::new());
 
-/// Limits the concurrent probes.
+/// Limits the concurrent probes. One that waits for no lock does not queue behind those that do.
 #[derive(Debug)]
-pub(super) struct ProbeRunner(Arc<Semaphore>);
+pub(super) struct ProbeRunner {
+    waiting: Arc<Semaphore>,
+    immediate: Arc<Semaphore>,
+}
 
 impl Default for ProbeRunner {
     fn default() -> Self {
-        Self(Arc::new(Semaphore::new(RUNNING_MAX)))
+        Self { waiting: Arc::new(Semaphore::new(WAITING_MAX)), immediate: Arc::new(Semaphore::new(IMMEDIATE_MAX)) }
     }
 }
 
@@ -81,7 +86,8 @@ impl ProbeRunner {
         node: u64,
         probe: Arc<MountProbe>,
     ) -> kernel::KernelCall<Result<AttributeSnapshot, ProbeError>> {
-        let permit = Arc::clone(&self.0).acquire_owned();
+        let permits = if matches!(probe.action, Action::Nothing) { &self.immediate } else { &self.waiting };
+        let permit = Arc::clone(permits).acquire_owned();
         Box::pin(async move {
             let fs = fs.ok_or_else(|| ProbeError::Unreachable(io::ErrorKind::NotConnected.into()))?;
             let MountProbe { ino, generation, requester, action, .. } = *probe;

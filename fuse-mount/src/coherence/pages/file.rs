@@ -50,7 +50,7 @@ pub(crate) struct CachedFile {
     /// The READs that are being served.
     pub(super) reading: Vec<Range<u64>>,
     pub(super) parked: Vec<ParkedRead>,
-    /// The READs that have just given way to a local resize. The kernel has their pages locked and empty.
+    /// The READs that have just given way, and will begin again. The kernel has their pages locked and empty.
     pub(super) withdrawn: Vec<Range<u64>>,
     /// The live `PageInvalidation`s. New READs are parked while there is one.
     pub(super) invalidations: usize,
@@ -155,14 +155,19 @@ impl CachedFile {
         self.refills.ranges.remove(range);
     }
 
-    pub(super) fn is_excluded(&self, range: &Range<u64>) -> bool {
-        self.excluded.iter().any(|excluded| overlap(excluded, range))
+    /// Whether a READ of `range` must stay parked even if an invalidation waits for it: those pages are being written,
+    /// or a freeze has emptied the file's cache.
+    pub(super) fn withholds(&self, range: &Range<u64>, is_frozen: bool) -> bool {
+        let is_emptied = is_frozen && self.mappers > 0 && !self.has_pages() && !mutant!(RefillFrozenFile);
+        is_emptied || self.excluded.iter().chain(&self.writing).any(|written| overlap(written, range))
     }
 
     /// The pages of a READ that overlaps `range` and is not being served: it is withdrawn, or must stay parked. They
     /// are empty, and would block an invalidation.
-    pub(super) fn withheld(&self, range: &Range<u64>) -> Option<Range<u64>> {
-        let parked = self.parked.iter().map(|parked| &parked.range).filter(|read| self.is_excluded(read));
+    pub(super) fn withheld(&self, range: &Range<u64>, is_frozen: bool) -> Option<Range<u64>> {
+        // The READ of a killed process has ended, so a write may have filled its pages since.
+        let parked = self.parked.iter().filter(|parked| !parked.admit.is_closed()).map(|parked| &parked.range);
+        let parked = parked.filter(|read| self.withholds(read, is_frozen));
         self.withdrawn.iter().chain(parked).find(|read| overlap(read, range)).cloned()
     }
 

@@ -1,7 +1,7 @@
 //! Has the kernel write back and invalidate a file's pages, while new READs are *parked* (delayed).
 //!
 //! A parked READ has its pages locked, so the kernel's invalidation may wait for it. A blocked invalidation therefore
-//! admits the parked READs, and then invalidates their pages too. It skips the pages of a READ that cannot be served.
+//! admits each parked READ and invalidates its pages again, or else skips those pages, which are empty.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -83,7 +83,8 @@ impl PageInvalidation {
     async fn until_withheld(&self, range: &Range<u64>) -> Range<u64> {
         loop {
             self.cache.clock.sleep(STUCK_AFTER).await;
-            if let Some(withheld) = self.cache.table.lock().file(self.node).and_then(|file| file.withheld(range)) {
+            let table = self.cache.table.lock();
+            if let Some(withheld) = table.file(self.node).and_then(|file| file.withheld(range, table.pages.is_frozen)) {
                 return withheld;
             }
         }

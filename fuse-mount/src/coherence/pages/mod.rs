@@ -5,9 +5,13 @@
 //!   exclusive, because a mapping changes pages without a request.
 //! * Before a demotion, and before a write that bypasses the page cache, a `PageInvalidation` has the kernel write back
 //!   and drop the pages.
-//! * The kernel invalidates a page only when no request has it locked, so such a request must not wait for the
-//!   invalidation to end. New READs are *parked* (delayed); if the kernel turns out to wait for one, it is *admitted*
-//!   (served) and its pages are invalidated again.
+//! * The kernel invalidates a page only when no request has it locked. So **an invalidation waits for a request only
+//!   while that waits in the lock order**: for the file's glock, for later locks, or for the disk.
+//!   - New READs are *parked* (delayed). If the kernel turns out to wait for one, it is *admitted* (served) and its
+//!     pages are invalidated again, or else the invalidation skips them: they are locked and empty.
+//!   - An admitted READ that waits for anything else is *withdrawn* after a time limit, and skipped likewise.
+//!   - A write-through cannot be skipped, because its request does not show whether it has a page locked. Its probes
+//!     wait for no lock, and it waits for a thaw only while the file has no pages and gets none.
 //! * Read-only pages are invalidated before the first writer opens the file. So a node that waits for the exclusive
 //!   glock has no pages that a demotion would wait for.
 //!

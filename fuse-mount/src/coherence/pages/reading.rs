@@ -3,6 +3,7 @@
 
 use std::ops::Range;
 use std::sync::Arc;
+use std::time::Duration;
 
 use fs_core::interrupt;
 use tokio::sync::oneshot;
@@ -12,6 +13,9 @@ use super::ranges::overlap;
 use crate::coherence::cache::KernelCache;
 use crate::coherence::timeouts::{CacheTime, READ_MAX, YIELD_MAX};
 use crate::kernel::{Errno, FuseNodeId, requester};
+
+/// Longer than a READ's waits for `i_size`, each of which ends after `READ_MAX` with a result that a repetition lacks.
+const OVERDUE_AFTER: Duration = READ_MAX.saturating_mul(2);
 
 /// A READ for the page cache that is being served.
 #[derive(Debug)]
@@ -38,23 +42,22 @@ impl Drop for AdmittedRead {
 }
 
 impl AdmittedRead {
-    /// *Withdraws* a READ that a local resize has kept from its reply `since` then. The READ must begin again.
-    ///
-    /// The resize may be waiting for a demotion, and that for the invalidation of these pages. They are still empty, so
-    /// the invalidation now skips them.
-    ///
-    /// # Errors
-    /// `EINTR` after `READ_MAX`, because the resize may be waiting in the kernel for these pages. The error unlocks
-    /// them. The kernel repeats a readahead once, and then passes the error to the process.
-    pub(super) async fn yield_to_resize(self, since: CacheTime) -> Result<(), Errno> {
+    /// Returns when this READ has been delaying an invalidation for too long, and must be withdrawn. Await it beside
+    /// everything that the READ waits for outside the lock order, because that may be waiting for the invalidation.
+    pub(super) async fn until_overdue(&self) {
+        loop {
+            self.cache.clock.sleep(OVERDUE_AFTER).await;
+            if self.cache.file_matches(self.node, |file| file.invalidations > 0) && !mutant!(AwaitOverdueRead) {
+                tracing::debug!(inode = self.node.0, reason = "it delays an invalidation", "READ withdrawn");
+                return;
+            }
+        }
+    }
+
+    /// *Withdraws* this READ: its data is discarded, and it must begin again. Its pages are still empty, so
+    /// invalidations skip them meanwhile.
+    pub(super) async fn withdraw(self) {
         let (cache, node, range) = (Arc::clone(&self.cache), self.node, self.range.clone());
-        if cache.now() >= since + READ_MAX {
-            tracing::warn!(inode = node.0, "a read races with a peer's truncation and a local resize; it gets EINTR");
-            return Err(Errno::INTR);
-        }
-        if mutant!(InvalidateWithdrawnPages) {
-            return Ok(());
-        }
         cache.with_file(node, |file| {
             file.note_empty(&range);
             file.withdrawn.push(range.clone());
@@ -62,6 +65,23 @@ impl AdmittedRead {
         let _withdrawn = WithdrawnRead { cache: &cache, node, range };
         drop(self);
         cache.clock.sleep(YIELD_MAX).await;
+    }
+
+    /// Withdraws a READ that a local resize has kept from its reply `since` then. The resize may be waiting for a
+    /// demotion, and that for the invalidation of these pages.
+    ///
+    /// # Errors
+    /// `EINTR` after `READ_MAX`, because the resize may be waiting in the kernel for these pages. The error unlocks
+    /// them. The kernel repeats a readahead once, and then passes the error to the process.
+    pub(super) async fn yield_to_resize(self, since: CacheTime) -> Result<(), Errno> {
+        if self.cache.now() >= since + READ_MAX {
+            let inode = self.node.0;
+            tracing::warn!(inode, "a read races with a peer's truncation and a local resize; it gets EINTR");
+            return Err(Errno::INTR);
+        }
+        if !mutant!(InvalidateWithdrawnPages) {
+            self.withdraw().await;
+        }
         Ok(())
     }
 }
@@ -131,13 +151,12 @@ impl KernelCache {
         }
     }
 
-    /// Admits the parked READs that overlap `range`, except those of pages that are being written.
+    /// Admits the parked READs that overlap `range`, except those that the file withholds.
     pub(super) fn admit_parked(self: &Arc<Self>, node: FuseNodeId, range: &Range<u64>) {
         let mut undelivered = Vec::new();
-        self.with_file(node, |file| {
+        self.table.lock().with_file(node, |file, is_frozen| {
             for parked in std::mem::take(&mut file.parked) {
-                let is_written = file.writing.as_ref().is_some_and(|writing| overlap(writing, &parked.range));
-                if overlap(&parked.range, range) && !is_written && !file.is_excluded(&parked.range) {
+                if overlap(&parked.range, range) && !file.withholds(&parked.range, is_frozen) {
                     undelivered.extend(parked.admit.send(self.admit(node, file, parked.range, parked.thread)).err());
                 } else {
                     file.parked.push(parked);

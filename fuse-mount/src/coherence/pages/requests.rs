@@ -13,6 +13,7 @@ use fs_core::ops::data::ReadKind;
 
 use super::invalidation::PageInvalidation;
 use super::ranges::ALL;
+use super::reading::AdmittedRead;
 use super::zeroed_writes::InodeLockHolder;
 use crate::coherence::attributes::{CachedAttributes, SizeEffect, UpdateGuard};
 use crate::coherence::cache::{CacheMode, KernelCache};
@@ -83,17 +84,31 @@ impl Coherence {
             } else {
                 self.fs.read_pages(ino, offset, len, reading.is_writable).await?
             };
-            let end = offset.saturating_add(data.len() as u64);
-            cache.note_read(node, end);
-            if end < range.end && !cache.short_read(&self.fs, ino, end).await? {
-                reading.yield_to_resize(*blocked_since.get_or_insert(cache.now())).await?;
-                continue;
+            let is_ready = tokio::select! {
+                biased;
+                is_ready = self.prepare_read_reply(&reading, ino, &data) => Some(is_ready?),
+                () = reading.until_overdue() => None,
+            };
+            match is_ready {
+                Some(true) => return Ok(data),
+                Some(false) => reading.yield_to_resize(*blocked_since.get_or_insert(cache.now())).await?,
+                None => reading.withdraw().await,
             }
-            if reading.is_writable {
-                cache.prepare_writable_read(&self.fs, ino, (offset, &data), self.may_write_through()).await?;
-            }
-            return Ok(data);
         }
+    }
+
+    /// Waits until the kernel's `i_size` fits `data`. Returns false if a local resize prevents that.
+    async fn prepare_read_reply(&self, reading: &AdmittedRead, ino: InodeNo, data: &[u8]) -> Result<bool, Errno> {
+        let AdmittedRead { cache, node, range, is_writable } = reading;
+        let end = range.start.saturating_add(data.len() as u64);
+        cache.note_read(*node, end);
+        if end < range.end && !cache.short_read(&self.fs, ino, end).await? {
+            return Ok(false);
+        }
+        if *is_writable {
+            cache.prepare_writable_read(&self.fs, ino, (range.start, data), self.may_write_through()).await?;
+        }
+        Ok(true)
     }
 
     async fn read_directly(

@@ -50,6 +50,8 @@ pub enum Focus {
     Space,
     /// File locks that are held for long.
     Locks,
+    /// Three nodes create, truncate, read and remove the same files, in the root. Only progress is checked.
+    Churn,
     /// The few calls of one race, by threads that often stall after a reply.
     Race(Race),
 }
@@ -126,6 +128,10 @@ fn draw(seed: u64) -> (Plan, Setup, Rng) {
         late_percent: *rng.pick(&[1, 5, 15, 30]),
         readahead_pages: *rng.pick(&[1, 2, 32]),
     };
+    if (plan.bias >> 32).is_multiple_of(10) {
+        (setup.focus, plan.machines) = (Focus::Churn, 3);
+        setup.generations.resize(plan.machines, common);
+    }
     if setup.focus == Focus::Space {
         // A larger folio can contain a hole, whose writeback fails on a full volume.
         setup.backports.folio_pages = setup.backports.folio_pages.min(2);

@@ -4,6 +4,7 @@
 //! and then make a burst of calls of all kinds.
 
 mod calls;
+mod churn;
 mod locks;
 
 use std::sync::Arc;
@@ -73,6 +74,7 @@ const SPACE: Mix = (
     ],
 );
 const LOCKS: Mix = (&[(Kind::Fstat, 2), (Kind::Close, 1)], &[(Kind::Lock, 6), (Kind::Append, 1), (Kind::Fsync, 2)]);
+const CHURN: Mix = (&[(Kind::Get, 4)], &[(Kind::Put, 4), (Kind::Cut, 1), (Kind::Remove, 3)]);
 
 /// The calls of a race, on the first machine or on one of its peers.
 const fn mix_of(race: Race, is_first: bool) -> Mix {
@@ -166,10 +168,11 @@ impl Program {
             Focus::Size => SIZE,
             Focus::Space => SPACE,
             Focus::Locks => LOCKS,
+            Focus::Churn => CHURN,
             Focus::Race(race) => mix_of(race, process.machine == 0),
             Focus::Mixed => mixes[(choice(0, 4) + sim.between(0, 1)) as usize % 4],
         };
-        let is_race = matches!(self.cluster.setup.focus, Focus::Race(_));
+        let is_race = matches!(self.cluster.setup.focus, Focus::Race(_) | Focus::Churn);
         // A node that only reads keeps more in its caches.
         let is_reader = !is_race && choice(8 + process.machine as u64, 4) == 0;
         let mut all = [reads, if is_reader { &[] } else { changes }].concat();

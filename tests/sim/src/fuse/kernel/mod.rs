@@ -140,6 +140,8 @@ pub(super) struct Kernel {
     is_in_truncation_stall: AtomicBool,
     /// How long each notification and probe of the daemon waits for a CPU.
     pub(super) call_delay: AtomicU64,
+    /// How much longer each probe waits.
+    pub(super) probe_delay: AtomicU64,
     last_thread: AtomicU32,
     queue: Mutex<queue::Queue>,
     /// Signalled when a request starts or ends.
@@ -181,6 +183,7 @@ impl Kernel {
             truncation_stall: AtomicU64::new(0),
             is_in_truncation_stall: AtomicBool::new(false),
             call_delay: AtomicU64::new(0),
+            probe_delay: AtomicU64::new(0),
             last_thread: AtomicU32::new(0),
             queue: Mutex::default(),
             progress: Notify::new(),

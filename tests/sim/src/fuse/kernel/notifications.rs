@@ -171,8 +171,14 @@ impl simulation::Kernel for Connection {
             let mut thread = kernel.new_thread(Caller::default());
             thread.id |= OF_DAEMON;
             kernel.sim().count("probes");
+            if let delay @ 1.. = kernel.probe_delay.load(Ordering::Relaxed) {
+                kernel.sim().sleep(delay).await;
+            }
             probe.thread.store(thread.id, Ordering::SeqCst);
+            // The proxy enters the root of the mount, to open the inode by its handle.
+            let entered = thread.check_access(kernel.root()).await;
             let acted = match probe.action {
+                _ if entered.is_err() => entered,
                 Action::Nothing => Ok(()),
                 Action::Refresh => thread.getattr(&inode, None).await.map(drop),
                 Action::PassInodeLock => {

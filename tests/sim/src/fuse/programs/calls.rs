@@ -57,6 +57,11 @@ pub(super) enum Kind {
     Flush,
     /// The kernel frees memory.
     Shrink,
+    /// These write, read, truncate and remove a file in the root, by its name.
+    Put,
+    Get,
+    Cut,
+    Remove,
 }
 
 pub(super) struct Program {
@@ -156,6 +161,10 @@ impl Program {
             Kind::ReadIntoMapping => self.read_into_mapping(file, fixed_cell, stamp).await,
             Kind::Fsync => self.sync(either).await,
             Kind::Lock => self.lock(either).await,
+            Kind::Put => self.put(&entry_name(name)).await,
+            Kind::Get => self.get(&entry_name(name)).await,
+            Kind::Cut => self.cut(&entry_name(name)).await,
+            Kind::Remove => self.remove(&entry_name(name)).await,
             Kind::Close => {
                 self.close_all().await;
                 Ok(())

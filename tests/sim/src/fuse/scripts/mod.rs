@@ -5,6 +5,7 @@ mod attributes;
 mod failures;
 mod names;
 mod pages;
+mod progress;
 mod sizes;
 
 use std::sync::Arc;
@@ -132,6 +133,12 @@ pub enum Script {
     WritesBesideRefaults,
     /// A read(2) that a peer's truncation overtakes finds EOF, although a local resize waits for that peer's write.
     ReadBesideWaitingResize,
+    /// A peer unlinks a file in the root without a stall, while a READ of that file probes its size.
+    UnlinkBesideProbe,
+    /// A peer's write does not wait for a READ whose probe is stuck.
+    WriteBesideStuckProbe,
+    /// A peer can read a frozen file, although a page fault arrives while a write is invalidating its refilled page.
+    FreezeBesideRefill,
 }
 
 impl Script {
@@ -189,6 +196,9 @@ impl Script {
         Self::RefreshBesideLookup,
         Self::WritesBesideRefaults,
         Self::ReadBesideWaitingResize,
+        Self::UnlinkBesideProbe,
+        Self::WriteBesideStuckProbe,
+        Self::FreezeBesideRefill,
     ];
 }
 
@@ -255,6 +265,9 @@ async fn play(script: Script, sim: &Arc<Simulation>, setup: &Setup) -> Result<bo
         Script::WritesBesideRefaults => pages::writes_beside_refaults(scene).await,
         Script::FreezeBesideWrites => pages::freeze_beside_writes(scene).await,
         Script::FreezeBesideStore => pages::freeze_beside_store(scene).await,
+        Script::FreezeBesideRefill => progress::freeze_beside_refill(scene).await,
+        Script::UnlinkBesideProbe => progress::unlink_beside_probe(scene).await,
+        Script::WriteBesideStuckProbe => progress::write_beside_stuck_probe(scene).await,
         Script::Truncation => sizes::truncation(scene).await,
         Script::Append => sizes::append(scene).await,
         Script::Extension => sizes::extension(scene).await,
