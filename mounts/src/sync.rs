@@ -108,7 +108,7 @@ fn commit(daemon: &Daemon, point: &Path) -> Result<(), SyncError> {
         Ok(_) => Ok(()),
         Err(error) if error.is_unknown_command() => Err(SyncError::OldDaemon(point.to_owned())),
         Err(ControlError::Unreachable { .. }) => Err(SyncError::NoDaemon(point.to_owned())),
-        // EIO may report lost changes, which the next daemon would not report again.
+        // EIO may report lost changes, which a new mount would not report again.
         Err(ControlError::Refused { errno, .. }) if errno != Errno::IO.raw_os_error() && daemon.is_exiting() => {
             Err(SyncError::NoDaemon(point.to_owned()))
         }

@@ -186,8 +186,11 @@ impl Attempt {
         };
         let parent = label().or_status("label the copy")?;
         // syncfs(2) does not wait before Linux 6.18.
-        let synced = pool.daemon()?.call_extended(ExtendedCommand::Sync);
-        synced.map_err(|error| Status::unavailable(format!("cannot sync the copy: {error}")))?;
+        match pool.daemon()?.call_extended(ExtendedCommand::Sync) {
+            // A loss stays on record, but concerns the copy only if this daemon was replaced meanwhile.
+            Err(ControlError::Refused { message, .. }) if message.starts_with(control::loss::SYNC_FAILURE) => {}
+            synced => _ = synced.map_err(|error| Status::unavailable(format!("cannot sync the copy: {error}")))?,
+        }
         if pool.daemon_pid()? != self.daemon_pid {
             return Err(Status::unavailable("the daemon was replaced, and may have lost a part of the copy"));
         }

@@ -193,6 +193,7 @@ pub(crate) async fn start_tracking(
     let fs = Arc::clone(fs);
     let locks = Arc::clone(locks);
     let tracker = Arc::clone(tracker);
+    clock.spawn(Arc::clone(&tracker).resolve_lost_entries(Arc::clone(&fs)));
     let commits = Arc::clone(&tracker);
     clock.spawn(async move { commits.follow_commits().await });
     let orphans_until = inheritance.map(|inheritance| inheritance.orphans_until);

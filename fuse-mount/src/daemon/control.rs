@@ -25,7 +25,7 @@ use tokio::net::UnixStream;
 use tokio::time::timeout;
 
 use crate::bounded::{self, UnmountInterrupt};
-use crate::control::loss::Affected;
+use crate::control::loss::{Affected, SYNC_FAILURE};
 use crate::control::symptoms::Symptoms;
 use crate::control::{
     Command, ErrorReply, ExtendedCommand, ExtendedRequest, Grown, Journals, LINE_MAX_BYTES, Outcome, Request, Response,
@@ -46,7 +46,7 @@ use crate::daemon::{activity, quota_usage, roster, symptoms, trees};
 use crate::error::NOT_UNDERSTOOD;
 use crate::kernel::{FuseNodeId, InFlightRequests, RequestSummary};
 use crate::system::settings::Settings;
-use crate::takeover::Tracker;
+use crate::takeover::{SyncCheck, Tracker};
 
 /// How long an unprivileged client may take to send a request or to read the reply. It occupies one of the limited
 /// connections meanwhile.
@@ -300,11 +300,14 @@ impl ControlServer {
                 self.cache.write_back_all_mappings().await;
                 self.wait_for_writeback(client).await;
                 self.until_unmounting(self.fs.sync()).await?;
-                if let Some(tracker) = &self.tracker
-                    && (tracker.take_sync_error() || tracker.refuses(client.pid, [None; 2]).await)
-                {
-                    let lost = "the previous daemon has failed, and changes that it had not committed are lost";
-                    return Err(error_reply(Errno::IO, lost.to_owned()));
+                if let Some(tracker) = &self.tracker {
+                    tracker.review_all();
+                    if tracker.fails_check(SyncCheck::Volume).await != Ok(false)
+                        || tracker.refuses(client.pid, [None; 2]).await
+                    {
+                        let remedy = "check the files that 'lunfs status' lists, and then run 'lunfs clear'";
+                        return Err(error_reply(Errno::IO, format!("{SYNC_FAILURE}; {remedy}")));
+                    }
                 }
                 Ok(Value::Null)
             }

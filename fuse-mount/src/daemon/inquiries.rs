@@ -1,4 +1,4 @@
-//! The questions that daemons ask each other on behalf of `lunfs top` and `lunfs locks`. Requests and replies are JSON.
+//! The questions that daemons ask each other for `lunfs top`, `lunfs locks` and syncs. Requests and replies are JSON.
 //! A daemon sends an empty reply to a request that it cannot parse, so an older release needs no negotiation.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -12,7 +12,9 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::file_locks::LockLister;
+use super::peer_losses::LossReply;
 use super::usage::UsageMeter;
+use crate::takeover::{Rewrite, SyncCheck, Tracker};
 
 /// A live view refreshes every second, also while a peer is down.
 const REPLY_MAX: Duration = Duration::from_millis(400);
@@ -29,10 +31,19 @@ pub(super) enum Inquiry {
     Usage,
     /// The reply maps the inodes that the node knows to their paths below the root.
     Paths { inodes: BTreeSet<u64> },
+    /// The reply is a [`LossReply`].
+    Losses { rewritten: Vec<Rewrite>, check: Option<SyncCheck> },
 }
 
 /// Answers the inquiries of peers from now on.
-pub(super) fn answer(cluster: &ClusterHandle, fs: &Arc<Fs>, locks: LockLister, usage: UsageMeter) {
+pub(super) fn answer(
+    cluster: &ClusterHandle,
+    fs: &Arc<Fs>,
+    tracker: Option<&Arc<Tracker>>,
+    locks: LockLister,
+    usage: UsageMeter,
+) {
+    let tracker = tracker.map(Arc::downgrade).unwrap_or_default();
     let fs = Arc::downgrade(fs);
     // A daemon serves only one incarnation.
     let (_, id) = cluster.identity();
@@ -40,6 +51,9 @@ pub(super) fn answer(cluster: &ClusterHandle, fs: &Arc<Fs>, locks: LockLister, u
         let reply = match serde_json::from_slice(request) {
             Ok(Inquiry::Usage) => serde_json::to_vec(&usage.own(id.clone())),
             Ok(Inquiry::Paths { inodes }) => serde_json::to_vec(&paths(&fs, &inodes)),
+            Ok(Inquiry::Losses { rewritten, check }) => {
+                serde_json::to_vec(&LossReply::of(id.clone(), tracker.upgrade().as_deref(), &rewritten, check))
+            }
             Err(_) => locks.answer(request),
         };
         reply.unwrap_or_default()

@@ -54,6 +54,7 @@ mod login_session;
 mod managers;
 mod memory;
 pub(crate) mod mount_watch;
+mod peer_losses;
 mod plan;
 mod priority;
 #[doc(hidden)]

@@ -124,7 +124,10 @@ impl ActiveMount {
         let lock_lister = LockLister::new(volume);
         let usage = UsageMeter::new(&volume.fs, &attached.session.in_flight(), &scrubber);
         if let Some(cluster) = volume.cluster() {
-            super::inquiries::answer(&cluster, &volume.fs, lock_lister.clone(), usage.clone());
+            super::inquiries::answer(&cluster, &volume.fs, tracker.as_ref(), lock_lister.clone(), usage.clone());
+            if let Some(tracker) = tracker.as_ref().filter(|_| volume.mode.is_shared()) {
+                super::peer_losses::follow(cluster, tracker);
+            }
         }
         let registration = register(fs, &plan.paths, volume.fs.uuid());
         let socket = registration.as_ref().and_then(|registration| {

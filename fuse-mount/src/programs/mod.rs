@@ -10,6 +10,7 @@
 
 pub(crate) mod processes;
 
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -51,6 +52,8 @@ impl ProgramId {
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Author {
     pub(crate) pid: u32,
+    /// A hash of the process's name, which the workers of a server share.
+    pub(crate) command: u64,
     pub(crate) program: Arc<[ProgramId]>,
     /// The daemon has started the process, which ends with the daemon.
     pub(crate) is_service: bool,
@@ -158,7 +161,9 @@ impl Authors {
             }
             let ancestry = Ancestry::of(thread, |pid| self.processes.get_or(pid, now, || processes.process_info(pid)));
             let pid = ancestry.processes.first().map_or(0, |it| it.process);
-            Author { pid, program: ancestry.program().into(), is_service: ancestry.is_service }
+            let command =
+                BuildHasherDefault::<DefaultHasher>::new().hash_one(ancestry.processes.first().map(|it| &it.name));
+            Author { pid, command, program: ancestry.program().into(), is_service: ancestry.is_service }
         })
     }
 }

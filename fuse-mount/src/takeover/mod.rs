@@ -23,7 +23,8 @@ mod tracker;
 
 pub(crate) use ledger::{DentryStore, HeaderField, Ledger, StoredDentry};
 pub(crate) use service::{
-    DIRECTORY_LOCK, GrantedLock, InheritedInode, SurvivorLocks, TrackedService, TrackerHost, UnsyncedState,
+    DIRECTORY_LOCK, GrantedLock, InheritedInode, PeerLosses, Rewrite, SurvivorLocks, SyncCheck, TrackedService,
+    TrackerHost, UnsyncedState,
 };
 pub(crate) use standby::ConnectionStandby;
 pub(crate) use tracker::{Inventory, Tracker, listed_inodes};

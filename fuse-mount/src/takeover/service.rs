@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
 use node::runtime::platform::Clock;
+use serde::{Deserialize, Serialize};
 
 use crate::kernel::{AdvisoryLock, Errno, FuseNodeId};
 use crate::programs::processes::ProcessTable;
@@ -67,6 +68,43 @@ pub(crate) trait SurvivorLocks: Send + Sync {
 
     /// Releases a file lock, ahead of any later request.
     fn unlock(&self, node: FuseNodeId, handle: u64, lock: AdvisoryLock);
+}
+
+/// The content that a sync covers. Its JSON is sent to peers.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum SyncCheck {
+    Volume,
+    /// `includes_path`: the sync also vouches for the names that have led to the file.
+    File {
+        node: u64,
+        generation: u64,
+        includes_path: bool,
+    },
+}
+
+/// A change that would have replaced a lost one. Its JSON is sent to peers.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Rewrite {
+    /// A truncation to 0.
+    File {
+        node: u64,
+        generation: u64,
+    },
+    Entry {
+        dir: u64,
+        name_hash: u64,
+    },
+}
+
+/// The changes that other nodes have lost.
+pub(crate) trait PeerLosses: Send + Sync {
+    /// Whether a peer has lost content that `check` covers, or may have.
+    fn fail(&self, check: SyncCheck) -> BoxFuture<'_, bool>;
+
+    /// Passes `rewrite` to the peers that have a loss, ahead of any later check. Does not wait.
+    fn note_rewritten(&self, rewrite: Rewrite);
 }
 
 /// The filesystem behind a connection that has a ledger.

@@ -263,7 +263,7 @@ fn with_on_loss_continue_only_descriptors_that_have_lost_writes_or_locks_fail() 
     fs::write(pair.node.path("dir/other"), "other").unwrap();
     assert_eq!(errno(created.metadata()), ESTALE);
     let sync = || run(need::lunfs(), ["sync".as_ref(), pair.node.dir().as_os_str()]).status;
-    assert_eq!([sync(), sync()], [1, 0]);
+    assert_eq!([sync(), sync()], [1, 1]);
     drop((mapping, mapped_file, writer, reader, dir, holder, former, created));
     assert_eq!(fs::read(pair.peer.path("mapped")).unwrap(), b"origpeer");
     writable(&written).write_all_at(b"reopened", 0).unwrap();

@@ -59,8 +59,7 @@ pub(crate) trait InterceptedRequest: Debug + Send + Sync {
     /// the volume.
     fn watch_change(&self) -> Option<Box<dyn ChangeWatch>>;
     /// Records a reference that the reply passes to the kernel, and returns the entry as the kernel is to see it.
-    /// `listed` is its name in a READDIRPLUS.
-    fn bind(&self, entry: &Entry, listed: Option<&[u8]>) -> Entry;
+    fn bind(&self, entry: &Entry) -> Entry;
     /// Limits the timeout that the reply gives to attributes or to a negative entry.
     fn limit_timeout(&self, timeout: Duration) -> Duration;
     /// Records an open file description of `created`, or else of the request's inode. Returns its handle, which is

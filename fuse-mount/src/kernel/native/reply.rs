@@ -86,8 +86,8 @@ impl FuseReply {
     }
 
     /// Lets the interceptor record the inode reference that this reply gives to the kernel. Returns the entry to send.
-    pub(super) fn bind(&self, entry: &Entry, listed: Option<&[u8]>) -> Entry {
-        self.tracked.as_ref().map_or(*entry, |tracked| tracked.bind(entry, listed))
+    pub(super) fn bind(&self, entry: &Entry) -> Entry {
+        self.tracked.as_ref().map_or(*entry, |tracked| tracked.bind(entry))
     }
 
     fn open(&self, created: Option<FuseNodeId>, handle: u64) -> u64 {
@@ -123,7 +123,7 @@ impl FuseReply {
     }
 
     pub(super) fn entry(self, entry: &Entry) {
-        let entry = self.bind(entry, None);
+        let entry = self.bind(entry);
         self.value(&entry_out(&entry));
     }
 
@@ -159,7 +159,7 @@ impl FuseReply {
     }
 
     pub(super) fn created(mut self, entry: &Entry, opened: Opened, is_parallel: bool) {
-        let entry = self.bind(entry, None);
+        let entry = self.bind(entry);
         let opened = Opened { handle: self.open(Some(entry.node), opened.handle), ..opened };
         self.send(0, &[entry_out(&entry).as_bytes(), open_out(opened, is_parallel).as_bytes()]);
     }

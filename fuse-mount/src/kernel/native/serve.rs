@@ -349,7 +349,7 @@ async fn read_directory<S: Service>(
             let mut dirents = dirents(request);
             let count_max = dirents.count_max();
             let mut add = |name: &fs_core::attr::DirEntry, entry: &_| {
-                dirents.has_space_for(name) && dirents.add_with_attributes(name, &reply.bind(entry, Some(&name.name)))
+                dirents.has_space_for(name) && dirents.add_with_attributes(name, &reply.bind(entry))
             };
             let listed = service.readdirplus(header.node, request.after, count_max, &mut add).await;
             reply.result(listed, |reply, ()| reply.bytes(dirents.bytes()));

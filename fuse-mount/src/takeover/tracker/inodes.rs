@@ -47,13 +47,13 @@ const NEW: u64 = 2;
 const LINKABLE: u64 = 4;
 /// Inode flag: its file is gone.
 const STALE: u64 = 8;
-/// Inode or handle flag: changes were lost, and the next fsync reports that.
-const ERROR_PENDING: u64 = 16;
+/// Inode flag: changes were lost, so [syncs fail](sync_errors).
+const HAS_LOSS: u64 = 16;
 /// Inode flag: it is a directory.
 const IS_DIRECTORY: u64 = 32;
 /// Inode flag: a guardian has failed a write whose data is in the page cache.
 const UNWRITTEN: u64 = 64;
-/// Inode flag, with `ERROR_PENDING`: a program that made the lost changes was running at the loss, and so learns of it
+/// Inode flag, with `HAS_LOSS`: a program that made the lost changes was running at the loss, and so learns of it
 /// without an fsync.
 const AUTHOR_INFORMED: u64 = 128;
 /// Handle flag: it is open for writing.
@@ -210,7 +210,7 @@ impl Ledger {
     }
 }
 
-/// Whether a ledger records changes that may not be on the disk, or a loss that no SYNCFS has reported.
+/// Whether a ledger records changes that may not be on the disk, or a loss that fails SYNCFS.
 pub(in super::super) fn has_unsynced(ledger: &Ledger) -> bool {
     ledger.get(HeaderField::SyncErrorPending) != 0
         || ledger.records(LedgerTable::Inodes).iter().any(|it| it.get(FLAGS) & UNSYNCED != 0)
@@ -349,8 +349,8 @@ impl Inodes {
         let lookups = inode.record.get(LOOKUPS).saturating_sub(count);
         inode.inherited -= inherited;
         inode.record.set(LOOKUPS, lookups);
-        // The record stays until the changes are on the disk, or an fsync has reported their loss.
-        if !inode.has(UNSYNCED | ERROR_PENDING) {
+        // The record stays until the changes are on the disk, or their loss is cleared.
+        if !inode.has(UNSYNCED | HAS_LOSS) {
             self.remove_if_forgotten(id);
         }
         count - inherited
@@ -495,9 +495,9 @@ impl Inodes {
         }
         if inode.changing == 0 && state.transaction == 0 && !state.has_data {
             inode.record.mark(FLAGS, UNSYNCED | NEW, false);
-            let has_pending_error = inode.has(ERROR_PENDING);
+            let has_loss = inode.has(HAS_LOSS);
             self.unsynced.remove(&id);
-            if !has_pending_error {
+            if !has_loss {
                 self.remove_if_forgotten(id);
             }
         }

@@ -1,10 +1,12 @@
 use super::*;
+use crate::takeover::SyncCheck;
 
 const FILE: FuseNodeId = FuseNodeId(100);
 const SYNCED: UnsyncedState =
     UnsyncedState { transaction: 0, content: 0, has_data: false, durable: 9, syncs_begun: 0, syncs_done: 0 };
 const LOCK: AdvisoryLock =
     AdvisoryLock { owner: 5, start: 10, end: 19, kind: LockKind::Exclusive, pid: 1, flock: false };
+const CHECK: SyncCheck = SyncCheck::File { node: FILE.0, generation: 1, includes_path: true };
 const READER: u64 = 8;
 const WRITER: u64 = 16;
 
@@ -54,17 +56,17 @@ fn synced_changes_revoke_nothing() {
     inodes.review(FILE, |_| SYNCED);
     let mut next = crash(&inodes);
     assert_eq!(next.count_handles(), (2, 0));
-    assert!(!next.take_error(FILE, WRITER, 1));
+    assert!(!next.fails_writer(FILE, WRITER) && !next.fails_check(CHECK));
 }
 
 #[test]
-fn lost_changes_revoke_writers_for_good_and_fail_one_fsync_of_readers() {
+fn lost_changes_revoke_writers_for_good_and_fail_every_fsync_of_readers() {
     let mut inodes = with_open_file();
     change(&mut inodes);
     inodes.review(FILE, |_| UnsyncedState { transaction: 10, ..SYNCED });
     let mut next = crash(&crash(&inodes));
     assert!(next.is_revoked(WRITER) && !next.is_revoked(READER) && next.is_lost(FILE));
-    assert!(next.take_error(FILE, READER, 1) && !next.take_error(FILE, READER, 1));
+    assert!(next.fails_check(CHECK) && next.fails_check(CHECK));
     assert_eq!(lost_paths(&mut next), ["/file"]);
     next.losses.end_refusal();
     assert!(next.is_uncached(FILE) && next.release(WRITER) && !next.is_uncached(FILE));
@@ -155,7 +157,9 @@ fn the_loss_is_reported_after_the_kernel_has_evicted_the_inode() {
     next.forget(FILE, 1);
     let mut next = crash(&next);
     assert_eq!(next.bind(FILE, 1, None), FILE);
-    assert!(next.take_error(FILE, 24, 1) && !next.take_error(FILE, 24, 1));
+    assert!(next.fails_check(CHECK) && next.fails_check(CHECK));
+    next.note_rewritten(crate::takeover::Rewrite::File { node: FILE.0, generation: 1 });
+    assert!(!next.fails_check(CHECK) && next.fails_check(SyncCheck::Volume));
 }
 
 #[test]

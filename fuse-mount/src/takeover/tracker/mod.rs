@@ -16,6 +16,7 @@ mod refusal_test;
 mod refused;
 mod request;
 mod subject;
+mod sync_checks;
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -32,7 +33,7 @@ use crate::kernel::native::{Opcode, StoppableThreads};
 use crate::kernel::{AdvisoryLock, Errno, FuseNodeId};
 use crate::programs::processes::DeviceNumber;
 use crate::programs::{Authors, ThreadCache};
-use crate::takeover::{SurvivorLocks, TrackedService, TrackerHost};
+use crate::takeover::{PeerLosses, SurvivorLocks, TrackedService, TrackerHost};
 use calls::Calls;
 use inodes::{Adoption, Inodes, untagged};
 pub(super) use inodes::{has_unsynced, mark_unwritten};
@@ -91,6 +92,8 @@ pub(crate) struct Tracker {
     mapping_recovery: Mutex<MappingRecovery>,
     /// Set if the node has peers, with the device of the mount.
     pub(crate) peers: OnceLock<(Box<dyn SurvivorLocks>, DeviceNumber)>,
+    /// Set if the node can ask its peers.
+    pub(crate) peer_losses: OnceLock<Arc<dyn PeerLosses>>,
     authors: Authors,
     refused: RefusedPrograms,
     /// The inodes with a lost change that this daemon has found, and whose authors are not among the refused processes.
@@ -171,6 +174,7 @@ impl Tracker {
             is_synchronous: AtomicBool::new(false),
             mapping_recovery: Mutex::default(),
             peers: OnceLock::new(),
+            peer_losses: OnceLock::new(),
             unattributed: OnceLock::new(),
             permitted: ThreadCache::default(),
             refusal_ended: watch::Sender::default(),
@@ -188,14 +192,6 @@ impl Tracker {
 
     pub(crate) const fn ledger(&self) -> &Arc<Ledger> {
         &self.ledger
-    }
-
-    /// Returns whether changes were lost since the previous call. Call it after a sync.
-    pub(crate) fn take_sync_error(&self) -> bool {
-        self.review_all();
-        let is_pending = self.ledger.get(HeaderField::SyncErrorPending) != 0;
-        self.ledger.set(HeaderField::SyncErrorPending, 0);
-        is_pending
     }
 
     /// Records the loss of all file locks except `restored`, which are given with their handles. `is_recorded`: the
@@ -261,7 +257,7 @@ impl Tracker {
     }
 
     /// Reviews all unsynced inodes. Returns whether there were any.
-    fn review_all(&self) -> bool {
+    pub(crate) fn review_all(&self) -> bool {
         let unsynced = self.inodes.lock().unsynced();
         for ids in unsynced.chunks(REVIEWED_AT_ONCE) {
             self.review(ids);

@@ -104,7 +104,7 @@ impl Tracker {
                 self.ledger.set(HeaderField::Refusal, FOUND);
                 authors::forget_lost(&self.ledger);
             }
-            inodes.note_informed(Some(informed));
+            inodes.note_informed(informed);
         });
     }
 
@@ -147,8 +147,7 @@ impl Tracker {
         self.update(|inodes| {
             self.lift(inodes);
             inodes.losses.clear();
-            inodes.note_informed(None);
-            self.ledger.set(HeaderField::SyncErrorPending, 0);
+            inodes.clear_sync_errors();
         })?;
         tracing::warn!(files = loss.file_count, processes = loss.process_count, "an operator has cleared the loss");
         Some(loss)

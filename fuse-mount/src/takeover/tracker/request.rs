@@ -13,6 +13,7 @@ use super::calls::RequestWatch;
 use super::footprint::RequestFootprint;
 use super::inodes::{Adoption, Inodes, Opening, untagged};
 use super::refusal::{BLOCKED_FAULT_MAX, BLOCKED_MAX};
+use super::subject::hash;
 use super::{IntakeMode, Tracker};
 use crate::caller::is_in_sync;
 use crate::kernel::native::intercept::{ChangeWatch, InterceptedRequest};
@@ -20,6 +21,7 @@ use crate::kernel::native::{FuseRequest, Opcode, RequestHeader, Setattr};
 use crate::kernel::{AdvisoryLock, Entry, Errno, FuseNodeId, LockKind};
 use crate::programs::Author;
 use crate::takeover::ledger::{HeaderField, RequestSlot, state};
+use crate::takeover::{Rewrite, SyncCheck};
 
 /// What the ledger records if the request succeeds.
 #[derive(Debug, Clone, Copy)]
@@ -39,7 +41,11 @@ enum LedgerEffect {
     Unlocks {
         handle: u64,
     },
-    Syncs,
+    /// An fsync or a SYNCFS. Without a check, it is the fsync of a writer.
+    Syncs {
+        check: Option<SyncCheck>,
+        handle: u64,
+    },
     /// A SETATTR of the timestamps only.
     Touches,
     /// A truncation to 0.
@@ -71,12 +77,11 @@ pub(super) struct TrackedRequest {
     /// The reply must not let the kernel cache attributes, or the directory's entries.
     is_uncached: bool,
     clearance: Clearance,
+    /// A sync that runs, so that the changes of other programs reach the disk, and then fails.
     is_refused: bool,
-    /// The requesting process, if the request changes something, syncs a directory or opens a file `O_RDWR`.
+    /// The requesting process, if the request changes something, syncs a file or opens a file `O_RDWR`.
     author: Author,
     opening: OnceLock<Opening>,
-    /// The name of a LOOKUP, if a lost change may concern it.
-    looked_up: Option<Vec<u8>>,
 }
 
 impl TrackedRequest {
@@ -100,18 +105,17 @@ impl TrackedRequest {
             is_refused: false,
             author: Author::default(),
             opening: OnceLock::new(),
-            looked_up: None,
         };
         if let Some(request) = request {
             tracked.footprint = RequestFootprint::extract(header, request);
             let can_map = matches!(request, FuseRequest::Open { flags, .. } if flags.cast_signed() & libc::O_ACCMODE == libc::O_RDWR);
             let is_writer = can_map || tracked.footprint.changes[0].is_some() && !slot.is_writeback();
-            if is_writer || header.opcode == Opcode::FSYNCDIR {
+            if is_writer || matches!(request, FuseRequest::Fsync { .. }) {
                 tracked.author = tracker.authors.of(&*tracker.host.processes, header.pid, tracker.now());
             }
             tracker.update(|inodes| {
-                if is_writer && inodes.has_lost() {
-                    inodes.note_writer(tracked.author.pid);
+                if is_writer {
+                    inodes.note_writer(tracked.author.command);
                 }
                 tracked.admission = tracked.check(inodes, request);
             });
@@ -142,7 +146,6 @@ impl TrackedRequest {
         };
         match *request {
             FuseRequest::Lookup { ref name } if name == b"." => self.effect = LedgerEffect::ByHandle,
-            FuseRequest::Lookup { ref name } if inodes.has_unreported_entries() => self.looked_up = Some(name.clone()),
             FuseRequest::Open { flags, .. }
             | FuseRequest::Create { flags, .. }
             | FuseRequest::Tmpfile { flags, .. } => {
@@ -180,10 +183,10 @@ impl TrackedRequest {
             }
             FuseRequest::Write(write) if inodes.has_lost() => _ = inodes.set_refused(write.handle, false),
             FuseRequest::Release { handle, .. } => self.released = Some(handle),
-            FuseRequest::Fsync { handle, .. } if inodes.take_error(id, handle, self.author.pid) => {
-                return self.refuse(Errno::IO, "it reports lost changes");
+            FuseRequest::Fsync { handle, .. } => {
+                self.effect = LedgerEffect::Syncs { check: inodes.sync_check(id, handle, self.author.command), handle };
             }
-            FuseRequest::Fsync { .. } | FuseRequest::Syncfs => self.effect = LedgerEffect::Syncs,
+            FuseRequest::Syncfs => self.effect = LedgerEffect::Syncs { check: Some(SyncCheck::Volume), handle: 0 },
             FuseRequest::Flush { handle, owner } => {
                 inodes.flush(handle, owner);
                 self.effect = LedgerEffect::Unlocks { handle };
@@ -283,6 +286,22 @@ impl TrackedRequest {
         Err(Errno::IO)
     }
 
+    /// Makes a sync fail after it has run, if it covers lost content.
+    async fn check_sync(&mut self, check: Option<SyncCheck>, handle: u64) -> Result<(), Errno> {
+        let tracker = &self.tracker;
+        let is_lost = match check {
+            None => tracker.fails_writer(self.id(), handle).await?,
+            // sync(2) discards the error, so it need not wait for peers.
+            Some(SyncCheck::Volume) if is_in_sync(self.slot.pid()) => false,
+            Some(check) => tracker.fails_check(check).await?,
+        };
+        if is_lost {
+            self.slot.trace_refusal(Errno::IO, "it reports lost changes");
+            self.is_refused = true;
+        }
+        Ok(())
+    }
+
     /// Waits until the service may execute the request.
     ///
     /// # Errors
@@ -300,6 +319,9 @@ impl TrackedRequest {
                     self.tracker.update(|inodes| self.footprint.handles[0].map(|handle| inodes.revoke_handle(handle)));
                 }
                 adopted?;
+            }
+            if let LedgerEffect::Syncs { check, handle } = self.effect {
+                self.check_sync(check, handle).await?;
             }
             Ok(())
         };
@@ -332,8 +354,11 @@ impl TrackedRequest {
         for (id, entry) in self.footprint.changes.into_iter().zip(&self.footprint.entries) {
             // The source of a link keeps its content.
             let Some(id) = id.filter(|_| entry.is_some() || self.opcode != Opcode::LINK) else { continue };
-            if let Some(name) = entry.as_ref() {
-                inodes.resolve_entry(id, name, None);
+            match entry {
+                Some(name) => {
+                    self.tracker.note_rewritten(inodes, Rewrite::Entry { dir: untagged(id).0, name_hash: hash(name) })
+                }
+                None => inodes.note_changed(id),
             }
             let unsynced = self.tracker.service.unsynced(untagged(id));
             let path = || self.path(id);
@@ -368,7 +393,7 @@ impl InterceptedRequest for TrackedRequest {
         Some(Box::new(RequestWatch { tracker: Arc::clone(&self.tracker), slot }))
     }
 
-    fn bind(&self, entry: &Entry, listed: Option<&[u8]>) -> Entry {
+    fn bind(&self, entry: &Entry) -> Entry {
         let is_creation =
             matches!(self.opcode, Opcode::CREATE | Opcode::MKDIR | Opcode::MKNOD | Opcode::SYMLINK | Opcode::TMPFILE);
         let wanted = matches!(self.effect, LedgerEffect::ByHandle).then_some(self.id());
@@ -383,9 +408,6 @@ impl InterceptedRequest for TrackedRequest {
             }
             if entry.attr.kind == FileKind::Directory {
                 inodes.set_directory(id);
-            }
-            if let Some(name) = listed.or(self.looked_up.as_deref()) {
-                inodes.resolve_entry(self.id(), name, Some((id, entry.attr.kind)));
             }
             if is_creation {
                 let transaction = self.tracker.service.unsynced(entry.node).transaction;
@@ -449,15 +471,20 @@ impl InterceptedRequest for TrackedRequest {
                 self.slot.trace_refusal(self.denial(), "its shared memory is revoked");
                 errno = self.denial().0;
             }
-            LedgerEffect::Empties if errno == 0 => tracker.inodes.lock().note_emptied(self.id()),
-            LedgerEffect::Syncs if errno == 0 && self.opcode == Opcode::SYNCFS => {
-                errno = if tracker.take_sync_error() || self.is_refused { Errno::IO.0 } else { 0 };
-                // sync(2) discards the error, so keep it for the next syncfs(2).
-                if errno != 0 && is_in_sync(self.slot.pid()) {
-                    tracker.ledger.set(HeaderField::SyncErrorPending, 1);
+            LedgerEffect::Empties if errno == 0 => {
+                let inodes = &mut tracker.inodes.lock();
+                if let Some(generation) = inodes.generation(self.id()) {
+                    tracker.note_rewritten(inodes, Rewrite::File { node: untagged(self.id()).0, generation });
                 }
             }
-            LedgerEffect::Syncs if errno == 0 => tracker.review_synced(self.id()),
+            LedgerEffect::Syncs { .. } if errno == 0 => {
+                if self.opcode == Opcode::SYNCFS {
+                    _ = tracker.review_all()
+                } else {
+                    tracker.review_synced(self.id())
+                }
+                errno = if self.is_refused { Errno::IO.0 } else { 0 };
+            }
             _ => {}
         }
         if self.footprint.changes[0].is_some() {

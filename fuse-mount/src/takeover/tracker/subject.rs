@@ -19,7 +19,7 @@ pub(super) const LOST_CHANGES: u64 = 4;
 pub(super) const LOST_LOCKS: u64 = 8;
 /// The refusal covers the subject, so refused programs get EIO for it.
 pub(super) const ENFORCED: u64 = 16;
-/// A change of the entry was lost, and an fsync of its file is to report that. Older daemons discard such a subject.
+/// A change of the entry was lost, so fsyncs fail. Older daemons discard such a subject.
 pub(super) const UNREPORTED: u64 = 32;
 
 #[derive(Debug, Clone, Copy)]

@@ -139,7 +139,7 @@ fn an_author_without_open_files_is_refused_after_the_loss_of_its_stores() {
 }
 
 #[test]
-fn a_loss_without_users_fails_the_next_fsync_and_refuses_nothing() {
+fn a_loss_without_users_fails_fsync_until_its_writer_has_noticed_and_refuses_nothing() {
     need::uncommitted_changes();
     let pair = Pair::new("loss-no-users");
     let path = pair.file("file", "original");
@@ -147,7 +147,9 @@ fn a_loss_without_users_fails_the_next_fsync_and_refuses_nothing() {
     pair.node.crash();
     let file = writable(&path);
     assert_eq!((errno(file.sync_all()), read(&file).unwrap().as_str()), (EIO, "original"));
-    file.sync_all().unwrap();
+    assert_eq!(errno(file.sync_all()), EIO);
+    file.write_all_at(b"new", 0).and_then(|()| file.sync_all()).unwrap();
+    run("sync", [&path]).status_is(&[1]);
     assert_eq!(pair.lost_paths(), ["/file"]);
     drop(file);
     pair.end();
@@ -183,8 +185,67 @@ fn the_sync_of_an_old_file_fails_if_the_replacement_of_its_directory_was_lost() 
         shell(pair.node.dir(), change).ok();
         pair.node.crash();
         pair.loss(|loss| loss["is_refusing"] == false);
-        shell(pair.node.dir(), check).status_is(&[1]);
+        for dir in [pair.node.dir(), pair.peer.dir(), pair.node.dir()] {
+            shell(dir, check).status_is(&[1]);
+        }
+        pair.lunfs("clear").ok();
+        shell(pair.peer.dir(), check).ok();
     }
+    pair.end();
+}
+
+#[test]
+fn every_sync_of_lost_content_fails_on_each_node_until_it_is_rewritten_or_cleared() {
+    need::uncommitted_changes();
+    let pair = Pair::new("loss-syncs");
+    let shell = |dir: &Path, script: &str| session(&format!(r#"cd "$1"; {script}"#), [dir]);
+    let (node, peer) = (pair.node.dir(), pair.peer.dir());
+    shell(peer, "mkdir a b; for f in here there kept a/old cleared; do echo old >$f; done; sync . a b kept").ok();
+    shell(node, "for f in here there cleared b/new a/tmp; do echo new >$f; done; mv a/tmp a/old").ok();
+    pair.node.crash();
+    pair.loss(|loss| loss["is_refusing"] == false);
+    let lunfs_sync = format!("{} sync .", need::lunfs().display());
+    let check = |lost: &[&str], intact: &[&str]| {
+        for dir in [peer, node, peer, node] {
+            for name in lost {
+                shell(dir, &format!("sync {name}")).status_is(&[1]);
+            }
+            for name in intact {
+                shell(dir, &format!("sync {name}")).ok();
+            }
+            shell(dir, &lunfs_sync).status_is(&[u8::from(!lost.is_empty()).into()]);
+        }
+    };
+    check(&["here", "there", "cleared", "a/old", "a", "b"], &["kept", "."]);
+    pair.restart();
+    check(&["here", "there", "cleared", "a/old", "a", "b"], &["kept", "."]);
+    shell(node, "echo again >here; echo again >a/tmp; mv a/tmp a/old").ok();
+    shell(peer, "echo again >there; echo again >b/new").ok();
+    check(&["cleared"], &["here", "there", "a/old", "a", "b"]);
+    pair.lunfs("clear").ok();
+    check(&[], &["cleared"]);
+    pair.end();
+}
+
+/// PostgreSQL's checkpointer syncs what other processes have recovered, and stops the server at an error.
+#[test]
+fn a_restarted_program_syncs_what_it_has_lost_and_other_commands_still_get_the_error() {
+    need::uncommitted_changes();
+    let pair = Pair::new("loss-restarted");
+    fs::create_dir(pair.peer.path("dir")).unwrap();
+    let file = pair.file("dir/table", "original");
+    let mut program = Program::on(pair.node.dir());
+    program.succeeds(&["write('dir/table', 'new')", "write('dir/made', '')"]);
+    pair.node.crash();
+    pair.loss(|loss| loss["is_refusing"] == true);
+    drop(program);
+    for dir in [pair.node.dir(), pair.peer.dir()] {
+        let [mut server, mut checkpointer] = [(); 2].map(|()| Program::on(dir));
+        server.succeeds(&["os.fsync(fd('dir/table'))"]);
+        checkpointer.succeeds(&["os.fsync(fd('dir', os.O_RDONLY))"]);
+    }
+    run("sync", [&file]).status_is(&[1]);
+    run("sync", [pair.node.path("dir")]).status_is(&[1]);
     pair.end();
 }
 

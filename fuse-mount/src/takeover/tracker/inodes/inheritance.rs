@@ -12,7 +12,7 @@ use super::super::losses::Losses;
 use super::super::subject::{ENFORCED, ENTRY, LOST_CHANGES, LOST_LOCKS, hash};
 use super::sync_errors::SyncErrors;
 use super::{
-    AT_LOSS, ERROR_PENDING, FLAGS, GENERATION, Handle, ID, Inodes, LOCKED, LOOKUPS, LOST_LOCK, MAPPER, NEW, STALE,
+    AT_LOSS, FLAGS, GENERATION, HAS_LOSS, Handle, ID, Inodes, LOCKED, LOOKUPS, LOST_LOCK, MAPPER, NEW, STALE,
     TrackedInode, UNSYNCED, WRITABLE, untagged,
 };
 use crate::kernel::{AdvisoryLock, FuseNodeId};
@@ -48,6 +48,10 @@ impl Inodes {
             );
         }
         all.load_handles();
+        // Before release 0.6.0, the errors of syncs outlived `lunfs clear`.
+        if all.ledger.get(HeaderField::LostAt) == 0 {
+            all.clear_sync_errors();
+        }
         all.settle_changes(is_synced);
         if !all.inodes.contains_key(&FuseNodeId::ROOT) {
             all.bind(FuseNodeId::ROOT, 0, None);
@@ -83,7 +87,7 @@ impl Inodes {
                 tracing::debug!(inode = untagged(id).0, path = %subject.path().escape_ascii(), "lost entry found");
                 self.losses.begin_refusal();
                 self.losses.add(untagged(id), subject.detail(), ENTRY | LOST_CHANGES | ENFORCED, &subject.path());
-                self.set_pending_error_of_entry(id, subject.detail());
+                self.fail_syncs_of_entry(id, subject.detail(), &subject.path());
             } else {
                 self.lose_changes(id);
             }
@@ -96,7 +100,7 @@ impl Inodes {
                 self.revoke(id, WRITABLE);
             }
             self.mark(id, UNSYNCED | NEW, false);
-            if self.inodes.get(&id).is_some_and(|inode| !inode.has(ERROR_PENDING)) {
+            if self.inodes.get(&id).is_some_and(|inode| !inode.has(HAS_LOSS)) {
                 self.remove_if_forgotten(id);
             }
         }
@@ -107,12 +111,12 @@ impl Inodes {
     /// Records that acknowledged changes of a file may have been lost, and begins a refusal.
     pub(in super::super) fn lose_changes(&mut self, id: FuseNodeId) {
         self.losses.begin_refusal();
-        self.set_pending_errors(id);
         self.lose_stores(id);
     }
 
     /// Records, within the current refusal, that the stores in a failed writeback of the file are lost.
     pub(in super::super) fn lose_stores(&mut self, id: FuseNodeId) {
+        self.fail_syncs(id);
         self.record_loss(id, LOST_CHANGES);
         self.revoke(id, WRITABLE);
     }

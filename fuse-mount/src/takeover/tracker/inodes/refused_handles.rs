@@ -66,6 +66,9 @@ impl Inodes {
 
     pub(in super::super) fn end_refusal(&mut self) {
         self.losses.end_refusal();
+        if self.ledger.get(HeaderField::LostAt) == 0 {
+            self.clear_sync_errors();
+        }
         authors::forget_lost(&self.ledger);
         self.lost_locks.clear();
         #[allow(clippy::iter_over_hash_type)] // The order does not matter.

@@ -1,133 +1,265 @@
-//! Decides which fsync(2) reports lost changes.
+//! Decides which syncs fail after lost changes.
 //!
-//! As with `errseq_t`, each handle that was open at the loss reports it once. If none has, a later handle does. If the
-//! replacement of a directory entry was lost, the file that the name still leads to reports that. If this is a
-//! directory or a symlink, any path may lead to an old file, so the next *check* of any file reports the loss. A check
-//! is an fsync as by sync(1): on a file that is open read-only, or on a directory by a process that has changed
-//! nothing.
+//! syncfs(2) and `lunfs sync` fail until the loss is cleared. An fsync(2) fails until then, or until its file is
+//! *rewritten*:
 //!
-//! The exception is a program that was running at the loss of its changes, and so was refused and restarted. It syncs
-//! what it has recovered, and many databases stop at an error there. Only a handle that was open at the loss, or a
-//! check of the affected inode itself, reports such a loss.
+//! | Lost | Files whose fsync fails | Rewritten by |
+//! | --- | --- | --- |
+//! | A change of a file | That file | A truncation to 0 |
+//! | A change of an entry | Its directory, and the file that the name still leads to | Another change of the entry |
+//! | The replacement of a directory or symlink | All, for a [`Syncer::Checker`]: any path may lead to an old file | The same |
+//!
+//! The exception is a [`Syncer::Writer`] that has *recovered* the file, because many databases stop at an error there.
+//! A program that was running at the loss of its changes has done so, because it was refused and restarted. Otherwise
+//! an fsync must have failed first, and a regular file must have been changed since.
 
-use std::collections::{BTreeSet, HashMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet};
 
 use fs_core::attr::FileKind;
+use fs_core::types::fast::HashMap;
 
 use super::super::subject::{ENTRY, LossSubject, UNREPORTED, hash};
-use super::{AUTHOR_INFORMED, ERROR_PENDING, FLAGS, Inodes, WRITABLE, untagged};
+use super::{AUTHOR_INFORMED, FLAGS, GENERATION, HAS_LOSS, Inodes, STALE, UNSYNCED, WRITABLE, untagged};
 use crate::kernel::FuseNodeId;
 use crate::takeover::ledger::{HeaderField, Ledger};
+use crate::takeover::{Rewrite, SyncCheck};
 
 /// The set of writers is emptied when it reaches this size. A program writes shortly before it syncs.
-const WRITERS_MAX: usize = 1024;
-/// The key of the entry that stands for all paths. No name has this hash in practice.
-const ANY_PATH: (FuseNodeId, u64) = (FuseNodeId::ROOT, 0);
+const WRITERS_MAX: usize = 4096;
+
+/// A directory without a tag, and the hash of a name.
+type EntryKey = (FuseNodeId, u64);
+
+/// The purpose of an fsync, as far as the daemon can tell.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Syncer {
+    /// The descriptor is writable, or is a directory's and the command changes files.
+    Writer,
+    /// A command that changes files syncs a regular file that is open read-only.
+    Reader,
+    /// The command has changed nothing, like sync(1).
+    Checker,
+}
+
+/// A lost entry whose name has yet to be looked up.
+#[derive(Debug)]
+pub(in super::super) struct UnresolvedEntry {
+    pub(in super::super) key: EntryKey,
+    pub(in super::super) dir_generation: u64,
+    /// `None` if the name was too long for the ledger.
+    pub(in super::super) name: Option<Vec<u8>>,
+}
 
 #[derive(Debug, Default)]
 pub(super) struct SyncErrors {
-    /// The lost changes of entries that the kernel has not looked up since, by directory and hash of the name.
-    entries: HashMap<(FuseNodeId, u64), LossSubject>,
-    /// The processes that have recently requested a change, or opened a file for one.
-    writers: HashSet<u32>,
+    /// The lost entries, each with the inode that its name leads to.
+    entries: BTreeMap<EntryKey, (LossSubject, Option<FuseNodeId>)>,
+    /// The reverse index of `entries`.
+    targets: BTreeSet<(FuseNodeId, EntryKey)>,
+    unresolved: BTreeSet<EntryKey>,
+    /// The entries that may lead to an old directory or symlink.
+    diverting: BTreeSet<EntryKey>,
+    /// The inodes for which the fsync of a writer has failed.
+    reported: BTreeSet<FuseNodeId>,
+    /// The [commands](crate::programs::Author::command) that have requested a change, or opened a file for one. A PID
+    /// would not do: PostgreSQL's checkpointer syncs the directories that its other processes have changed.
+    writers: HashMap<u64, ()>,
 }
 
 impl SyncErrors {
     pub(super) fn load(ledger: &Ledger) -> Self {
-        let entries = LossSubject::all(ledger).filter(|it| it.has(UNREPORTED)).map(|it| ((it.node(), it.detail()), it));
-        Self { entries: entries.collect(), ..Self::default() }
+        let subjects = LossSubject::all(ledger).filter(|it| it.has(UNREPORTED));
+        let entries: BTreeMap<_, _> = subjects.map(|it| ((it.node(), it.detail()), (it, None))).collect();
+        let unresolved = entries.keys().copied().filter(|(_, name_hash)| *name_hash != hash(b"")).collect();
+        Self { unresolved, entries, ..Self::default() }
+    }
+
+    fn remove(&mut self, ledger: &Ledger, key: EntryKey) {
+        let Some((subject, target)) = self.entries.remove(&key) else { return };
+        if let Some(target) = target {
+            self.targets.remove(&(target, key));
+        }
+        self.unresolved.remove(&key);
+        self.diverting.remove(&key);
+        subject.free(ledger);
+    }
+
+    /// The directories with a lost entry that leads to `node`.
+    fn parents_of(&self, node: FuseNodeId) -> impl Iterator<Item = FuseNodeId> {
+        let from = self.targets.range((node, (FuseNodeId(0), 0))..);
+        from.take_while(move |(target, _)| *target == node).map(|(_, (dir, _))| *dir)
     }
 }
 
 impl Inodes {
-    pub(super) fn set_pending_errors(&self, id: FuseNodeId) {
+    /// Records a lost change of the inode itself.
+    pub(super) fn fail_syncs(&mut self, id: FuseNodeId) {
+        if self.is_directory(id) { self.fail_syncs_of_entry(id, hash(b""), b"") } else { self.mark_loss(id) }
+    }
+
+    /// Records a lost change of an entry. `path` ends with its name.
+    pub(super) fn fail_syncs_of_entry(&mut self, dir: FuseNodeId, name_hash: u64, path: &[u8]) {
+        self.mark_loss(dir);
+        let key = (untagged(dir), name_hash);
+        // The name of an entry that a crash has taken with its directory leads nowhere.
+        if !self.is_stale(dir) && !self.sync_errors.entries.contains_key(&key) {
+            let subject = LossSubject::new(&self.ledger, key.0, ENTRY | UNREPORTED, name_hash, path);
+            self.sync_errors.entries.insert(key, (subject, None));
+            self.sync_errors.unresolved.extend((name_hash != hash(b"")).then_some(key));
+        }
+    }
+
+    fn mark_loss(&self, id: FuseNodeId) {
         self.ledger.set(HeaderField::SyncErrorPending, 1);
-        self.mark(id, ERROR_PENDING, true);
+        self.mark(id, HAS_LOSS, true);
         self.mark(id, AUTHOR_INFORMED, self.handles_of(id).any(|handle| handle.has(WRITABLE)));
-        for handle in self.handles_of(id) {
-            handle.record.mark(FLAGS, ERROR_PENDING, true);
+    }
+
+    /// Lets all syncs succeed again, once no loss is on record.
+    pub(in super::super) fn clear_sync_errors(&mut self) {
+        self.ledger.set(HeaderField::SyncErrorPending, 0);
+        for key in Vec::from_iter(self.sync_errors.entries.keys().copied()) {
+            self.sync_errors.remove(&self.ledger, key);
+        }
+        self.sync_errors.reported.clear();
+        let lost = self.inodes.iter().filter(|(_, inode)| inode.has(HAS_LOSS)).map(|(id, _)| *id);
+        for id in lost.collect::<BTreeSet<_>>() {
+            self.unmark_loss(id);
         }
     }
 
-    pub(super) fn set_pending_error_of_entry(&mut self, dir: FuseNodeId, name_hash: u64) {
-        self.set_pending_errors(dir);
-        self.add_unreported((dir, name_hash));
-    }
-
-    fn add_unreported(&mut self, (dir, name_hash): (FuseNodeId, u64)) {
-        let new = || LossSubject::new(&self.ledger, untagged(dir), ENTRY | UNREPORTED, name_hash, b"");
-        self.sync_errors.entries.entry((untagged(dir), name_hash)).or_insert_with(new);
-    }
-
-    pub(in super::super) fn has_unreported_entries(&self) -> bool {
-        !self.sync_errors.entries.is_empty()
-    }
-
-    /// Moves the unreported loss of a directory entry to the inode `found` that the entry leads to. With `None` the
-    /// entry is being changed again, and the loss is dropped.
-    pub(in super::super) fn resolve_entry(
-        &mut self,
-        dir: FuseNodeId,
-        name: &[u8],
-        found: Option<(FuseNodeId, FileKind)>,
-    ) {
-        if self.has_unreported_entries()
-            && let Some(subject) = self.sync_errors.entries.remove(&(untagged(dir), hash(name)))
-        {
-            let informed_flag = self.inodes.get(&dir).map_or(0, |dir| dir.record.get(FLAGS) & AUTHOR_INFORMED);
-            if informed_flag == 0 && matches!(found, Some((_, FileKind::Directory | FileKind::Symlink))) {
-                self.add_unreported(ANY_PATH);
-            }
-            let found = found.and_then(|(id, _)| self.inodes.get(&id)).filter(|inode| !inode.has(ERROR_PENDING));
-            if let Some(inode) = found {
-                inode.record.mark(FLAGS, ERROR_PENDING | informed_flag, true);
-            }
-            subject.free(&self.ledger);
+    fn unmark_loss(&mut self, id: FuseNodeId) {
+        self.mark(id, HAS_LOSS, false);
+        if self.inodes.get(&id).is_some_and(|inode| !inode.has(UNSYNCED)) && id != FuseNodeId::ROOT {
+            self.remove_if_forgotten(id);
         }
     }
 
-    /// Drops the pending error of a file that was truncated to 0, which would have discarded the lost changes anyway.
-    pub(in super::super) fn note_emptied(&self, id: FuseNodeId) {
-        self.mark(id, ERROR_PENDING, false);
+    /// The node ID of the existing file `node`, if it has that generation.
+    fn id_at(&self, node: FuseNodeId, generation: u64) -> Option<FuseNodeId> {
+        self.id_of(node).filter(|id| self.generation(*id) == Some(generation))
     }
 
-    pub(in super::super) fn note_writer(&mut self, process: u32) {
+    pub(in super::super) fn generation(&self, id: FuseNodeId) -> Option<u64> {
+        self.inodes.get(&id).filter(|inode| !inode.has(STALE)).map(|inode| inode.record.get(GENERATION))
+    }
+
+    pub(in super::super) fn has_unresolved_entries(&self) -> bool {
+        !self.sync_errors.unresolved.is_empty()
+    }
+
+    pub(in super::super) fn unresolved_entries(&self) -> Vec<UnresolvedEntry> {
+        let describe = |key: &EntryKey| {
+            let path = self.sync_errors.entries.get(key).map(|(subject, _)| subject.path()).unwrap_or_default();
+            let name = path.rsplit(|byte| *byte == b'/').next().filter(|name| hash(name) == key.1).map(<[u8]>::to_vec);
+            let dir_generation = self.id_of(key.0).and_then(|id| self.generation(id)).unwrap_or(u64::MAX);
+            UnresolvedEntry { key: *key, dir_generation, name }
+        };
+        self.sync_errors.unresolved.iter().map(describe).collect()
+    }
+
+    /// Records the inode that a lost entry leads to. `Err`: that is unknown.
+    pub(in super::super) fn resolve_entry(&mut self, key: EntryKey, found: Result<Option<(FuseNodeId, FileKind)>, ()>) {
+        let errors = &mut self.sync_errors;
+        let (true, Some((_, target))) = (errors.unresolved.remove(&key), errors.entries.get_mut(&key)) else { return };
+        *target = found.ok().flatten().map(|(node, _)| node);
+        errors.targets.extend(target.map(|node| (node, key)));
+        if matches!(found, Err(()) | Ok(Some((_, FileKind::Directory | FileKind::Symlink)))) {
+            errors.diverting.insert(key);
+        }
+    }
+
+    /// Handles a change, on any node, that would have replaced the lost one anyway.
+    pub(in super::super) fn note_rewritten(&mut self, rewrite: Rewrite) {
+        match rewrite {
+            Rewrite::Entry { dir, name_hash } => self.sync_errors.remove(&self.ledger, (FuseNodeId(dir), name_hash)),
+            Rewrite::File { node, generation } => {
+                let node = FuseNodeId(node);
+                let leading = self.sync_errors.targets.range((node, (FuseNodeId(0), 0))..);
+                for (_, key) in Vec::from_iter(leading.take_while(|(target, _)| *target == node).copied()) {
+                    self.sync_errors.remove(&self.ledger, key);
+                }
+                if let Some(id) = self.id_at(node, generation) {
+                    self.unmark_loss(id);
+                }
+            }
+        }
+    }
+
+    pub(in super::super) fn note_writer(&mut self, command: u64) {
         if self.sync_errors.writers.len() >= WRITERS_MAX {
             self.sync_errors.writers.clear();
         }
-        self.sync_errors.writers.insert(process);
+        self.sync_errors.writers.insert(command, ());
     }
 
-    /// Records that the programs that changed these inodes learn of the loss without an fsync. `None`: all inodes.
-    pub(in super::super) fn note_informed(&self, ids: Option<BTreeSet<FuseNodeId>>) {
-        let ids = ids.unwrap_or_else(|| self.inodes.keys().copied().collect());
+    /// Handles a change of the file, which shows that a writer has recovered from the failure of its fsync.
+    pub(in super::super) fn note_changed(&self, id: FuseNodeId) {
+        if self.sync_errors.reported.contains(&id) {
+            self.mark(id, AUTHOR_INFORMED, true);
+        }
+    }
+
+    /// Records that the programs that changed these inodes learn of the loss without an fsync.
+    pub(in super::super) fn note_informed(&self, ids: BTreeSet<FuseNodeId>) {
         for id in ids {
             self.mark(id, AUTHOR_INFORMED, true);
         }
     }
 
-    /// Whether an fsync by `process` has to report lost changes. Clears the error that it reports.
-    pub(in super::super) fn take_error(&mut self, id: FuseNodeId, handle: u64, process: u32) -> bool {
-        let is_writer = self.is_directory(id) && self.sync_errors.writers.contains(&process)
-            || self.handles.get(&handle).is_some_and(|it| it.has(WRITABLE));
-        let of_path = if is_writer { None } else { self.sync_errors.entries.remove(&ANY_PATH) };
-        let has_own_error = self.take_own_error(id, handle, process);
-        if let Some(subject) = of_path {
-            subject.free(&self.ledger);
+    fn syncer(&self, id: FuseNodeId, handle: u64, command: u64) -> Syncer {
+        let has_written = self.sync_errors.writers.contains_key(&command);
+        if self.handles.get(&handle).is_some_and(|it| it.has(WRITABLE)) || has_written && self.is_directory(id) {
+            Syncer::Writer
+        } else if has_written {
+            Syncer::Reader
+        } else {
+            Syncer::Checker
         }
-        has_own_error || of_path.is_some()
     }
 
-    fn take_own_error(&self, id: FuseNodeId, handle: u64, process: u32) -> bool {
-        let (Some(inode), handle) = (self.inodes.get(&id), self.handles.get(&handle)) else { return false };
-        let was_open = handle.is_some_and(|handle| handle.has(ERROR_PENDING));
-        let may_be_restarted = inode.has(AUTHOR_INFORMED) && !was_open;
-        if !was_open && !inode.has(ERROR_PENDING) || may_be_restarted && handle.is_some_and(|it| it.has(WRITABLE)) {
-            return false;
+    /// The question that an fsync puts to every node. `None`: it is that of a writer, whose descriptor no failure of a
+    /// peer has touched.
+    pub(in super::super) fn sync_check(&self, id: FuseNodeId, handle: u64, command: u64) -> Option<SyncCheck> {
+        let syncer = Some(self.syncer(id, handle, command)).filter(|it| *it != Syncer::Writer)?;
+        let generation = self.generation(id)?;
+        Some(SyncCheck::File { node: untagged(id).0, generation, includes_path: syncer == Syncer::Checker })
+    }
+
+    /// Whether this node has lost content that `check` covers.
+    pub(in super::super) fn fails_check(&self, check: SyncCheck) -> bool {
+        let SyncCheck::File { node, generation, includes_path } = check else {
+            return self.ledger.get(HeaderField::SyncErrorPending) != 0;
+        };
+        let node = FuseNodeId(node);
+        self.id_at(node, generation).is_some_and(|id| self.has_own_loss(id))
+            || self.sync_errors.parents_of(node).next().is_some()
+            || includes_path && !self.sync_errors.diverting.is_empty()
+    }
+
+    fn has_own_loss(&self, id: FuseNodeId) -> bool {
+        let mut entries = self.sync_errors.entries.range((untagged(id), 0)..=(untagged(id), u64::MAX));
+        self.inodes.get(&id).is_some_and(|it| it.has(HAS_LOSS)) && (!self.is_directory(id) || entries.next().is_some())
+    }
+
+    /// Whether the fsync of a writer fails.
+    pub(in super::super) fn fails_writer(&mut self, id: FuseNodeId, handle: u64) -> bool {
+        let is_informed = |id| self.inodes.get(&id).is_some_and(|it| it.record.get(FLAGS) & AUTHOR_INFORMED != 0);
+        let is_reported = self.sync_errors.reported.contains(&id);
+        let is_lost = if self.has_own_loss(id) {
+            // The program of a handle from before the loss has not been restarted.
+            !is_informed(id) || self.predates_loss(handle) && !is_reported
+        } else {
+            let mut parents = self.sync_errors.parents_of(untagged(id));
+            !is_informed(id) && parents.any(|dir| !self.id_of(dir).is_some_and(is_informed))
+        };
+        if is_lost {
+            self.sync_errors.reported.insert(id);
+            // A database syncs some directories at each start, without changing them.
+            if self.is_directory(id) {
+                self.mark(id, AUTHOR_INFORMED, true);
+            }
         }
-        for it in handle.map(|it| it.record).into_iter().chain([inode.record]) {
-            it.mark(FLAGS, ERROR_PENDING, false);
-        }
-        !(may_be_restarted && self.is_directory(id) && self.sync_errors.writers.contains(&process))
+        is_lost
     }
 }

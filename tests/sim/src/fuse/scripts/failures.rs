@@ -55,6 +55,11 @@ pub(super) async fn failed_write(Scene { sim, local, peer, .. }: Scene) -> Resul
     let kill = after(&sim, 20, async { local.kernel.daemon().kill() });
     let write = after(&sim, 50, local.write(&open, 8, b"more"));
     _ = tokio::join!(reader.read(&open, 0..4), walker.walk(&[b"f1"]), kill, write);
-    let is_reported = local.sync(&open, true).await.is_err();
+    let mut is_reported = local.sync(&open, true).await.is_err();
+    // No later check may succeed either.
+    for _ in 0..2 {
+        let Ok(check) = local.open(&[b"f0"], O_RDONLY).await else { continue };
+        is_reported &= local.sync(&check, true).await.is_err();
+    }
     Ok(is_reported || peer.read(&peer.open(&[b"f0"], O_RDONLY).await?, 0..4).await? == b"data")
 }

@@ -1,0 +1,136 @@
+//! Asks the peers whether a sync covers content that they have lost.
+//!
+//! Only a new daemon finds a loss, and it is a new incarnation. A peer that has once replied that it has none is
+//! therefore not asked again, and a sync in a cluster without losses sends no message.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use futures_util::future::BoxFuture;
+use node::runtime::ClusterHandle;
+use node::runtime::platform::Clock;
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+
+use super::inquiries::{Inquiry, ask};
+use crate::takeover::{PeerLosses, Rewrite, SyncCheck, Tracker};
+
+/// How often new peers are asked, and rewrites are sent.
+const POLL: Duration = Duration::from_millis(250);
+const RETRY_AFTER: Duration = Duration::from_millis(20);
+/// A sync fails if a member has not told for this long whether it has a loss. A silent one is evicted much earlier.
+const ANSWER_MAX: Duration = Duration::from_secs(60);
+/// The rewrites that fit one inquiry. Further ones are dropped, so the syncs of their files keep failing.
+const REWRITES_MAX: usize = 500;
+/// The releases that do not answer.
+const OLDER: [&str; 5] = ["0.1.", "0.2.", "0.3.", "0.4.", "0.5."];
+
+#[derive(Serialize, Deserialize)]
+pub(super) struct LossReply {
+    /// The incarnation that replies.
+    id: String,
+    has_loss: bool,
+    /// Whether the check fails. `None`: ask again.
+    fails: Option<bool>,
+}
+
+impl LossReply {
+    pub(super) fn of(id: String, tracker: Option<&Tracker>, rewritten: &[Rewrite], check: Option<SyncCheck>) -> Self {
+        let tracker = tracker.filter(|tracker| tracker.may_fail_syncs());
+        let fails = tracker.map_or(Some(false), |tracker| tracker.answer_check(rewritten, check));
+        Self { id, has_loss: tracker.is_some(), fails }
+    }
+}
+
+struct Peers {
+    cluster: ClusterHandle,
+    clock: Arc<dyn Clock>,
+    /// The members that have no loss.
+    intact: Mutex<BTreeSet<String>>,
+    /// Some member was not among them when that was last checked.
+    has_suspects: AtomicBool,
+    rewritten: Mutex<Vec<Rewrite>>,
+    /// Held while rewrites are in flight, so that no check overtakes them.
+    sending: tokio::sync::Mutex<()>,
+}
+
+/// Makes the syncs of `tracker` ask the peers, until it leaves the connection.
+pub(super) fn follow(cluster: ClusterHandle, tracker: &Arc<Tracker>) {
+    let (intact, has_suspects, rewritten, sending) = Default::default();
+    let clock = Arc::clone(&tracker.host.clock);
+    let peers = Arc::new(Peers { cluster, clock, intact, has_suspects, rewritten, sending });
+    tracker.peer_losses.set(Arc::<Peers>::clone(&peers)).ok();
+    let tracker = Arc::downgrade(tracker);
+    Arc::clone(&peers.clock).spawn(async move {
+        while tracker.upgrade().is_some_and(|tracker| !tracker.is_closed()) {
+            peers.ask(None).await;
+            peers.clock.sleep(POLL).await;
+        }
+    });
+}
+
+impl Peers {
+    /// The members that may have a loss. A victim has no daemon that could tell.
+    fn suspects(&self) -> BTreeSet<String> {
+        let (epoch, present, own) = self.cluster.present();
+        let answers = |version: String| !OLDER.iter().any(|older| version.starts_with(older));
+        let peers = present.into_iter().filter(|peer| epoch.has(peer.node) && Some(peer.node) != own);
+        let peers = peers.filter(|peer| peer.version.is_none_or(|version| answers(version.to_string())));
+        let mut ids: BTreeSet<String> = peers.map(|peer| peer.node.to_string()).collect();
+        // A node without a lease may know no members, which must not make it forget their replies.
+        let mut intact = self.intact.lock();
+        intact.retain(|id| ids.remove(id) || own.is_none());
+        self.has_suspects.store(!ids.is_empty(), Ordering::Relaxed);
+        ids
+    }
+
+    /// Whether `check` fails on a peer. `None`: one has not told.
+    async fn ask(&self, check: Option<SyncCheck>) -> Option<bool> {
+        let mut suspects = self.suspects();
+        if suspects.is_empty() {
+            self.rewritten.lock().clear();
+            return Some(false);
+        }
+        let sending = self.sending.lock().await;
+        let rewritten = std::mem::take(&mut *self.rewritten.lock());
+        let _sending = (!rewritten.is_empty()).then_some(sending);
+        let replies = ask::<LossReply>(&self.cluster, &Inquiry::Losses { rewritten, check }).await;
+        let mut fails = false;
+        for reply in replies.into_iter().filter_map(|(_, reply)| reply).filter(|reply| reply.fails.is_some()) {
+            fails |= reply.fails == Some(true);
+            if suspects.remove(&reply.id) && !reply.has_loss {
+                self.intact.lock().insert(reply.id);
+            }
+        }
+        (fails || suspects.is_empty()).then_some(fails)
+    }
+}
+
+impl PeerLosses for Peers {
+    fn fail(&self, check: SyncCheck) -> BoxFuture<'_, bool> {
+        Box::pin(async move {
+            let began = Instant::now();
+            while began.elapsed() < ANSWER_MAX {
+                if let Some(fails) = self.ask(Some(check)).await {
+                    return fails;
+                }
+                self.clock.sleep(RETRY_AFTER).await;
+            }
+            tracing::error!(
+                "a sync fails because a peer does not tell whether it has lost changes; see 'lunfs status'"
+            );
+            true
+        })
+    }
+
+    fn note_rewritten(&self, rewrite: Rewrite) {
+        if self.has_suspects.load(Ordering::Relaxed) {
+            let mut rewritten = self.rewritten.lock();
+            if rewritten.len() < REWRITES_MAX {
+                rewritten.push(rewrite);
+            }
+        }
+    }
+}
