@@ -59,7 +59,7 @@ use crate::kernel::FuseNodeId;
 use attributes::FailedWrites;
 pub(crate) use cache::{CacheMode, KernelCache};
 use kernel::Kernel;
-pub(crate) use linux::{Linux, Uptime, execute_probe};
+pub(crate) use linux::{InodeAddress, Linux, Uptime, execute_probe, open_inode};
 pub(crate) use pages::ALL;
 pub use timeouts::TIMEOUT_MAX;
 use unshared::Unshared;

@@ -74,6 +74,7 @@ pub(super) fn take_over(
     }
     let handlers = handlers(plan, volume, fs);
     let (fuse, tracker, mut inheritance) = takeover.take_over(runtime, volume, &handlers)?;
+    super::directory_flocks::start(plan, runtime, volume, (&tracker, fs), Some(&mut inheritance));
     inheritance.loss = apply_policy(&tracker, fs, plan);
     let ledger = Some(Arc::clone(tracker.ledger()));
     let tracker = Some(tracker);
@@ -156,6 +157,7 @@ pub(super) fn attach(
             volume.frontend.record_in(&ledger);
             let service = handlers.tracked_service(&ledger, volume.is_superseded(), Tick(0), HashSet::new());
             let tracker = Arc::new(Tracker::new(ledger, service, volume.frontend.platform.clone()));
+            super::directory_flocks::start(plan, runtime, volume, (&tracker, mount.fs), None);
             // Programs that still use the dead mount can reach the new one by path.
             if let Some(dead) = dead.as_ref().filter(|_| !options.fs.read_only) {
                 tracker.assume_loss();

@@ -1,4 +1,4 @@
-//! The questions that daemons ask each other for `lunfs top`, `lunfs locks` and syncs. Requests and replies are JSON.
+//! The questions that daemons ask each other for `lunfs top`, `lunfs locks`, syncs and directory locks. Requests and replies are JSON.
 //! A daemon sends an empty reply to a request that it cannot parse, so an older release needs no negotiation.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use super::file_locks::LockLister;
 use super::peer_losses::LossReply;
 use super::usage::UsageMeter;
-use crate::takeover::{Rewrite, SyncCheck, Tracker};
+use crate::takeover::{Rewrite, SyncCheck, Tracker, TurnRequest};
 
 /// A live view refreshes every second, also while a peer is down.
 const REPLY_MAX: Duration = Duration::from_millis(400);
@@ -31,6 +31,8 @@ pub(super) enum Inquiry {
     Usage,
     /// The reply maps the inodes that the node knows to their paths below the root.
     Paths { inodes: BTreeSet<u64> },
+    /// The reply is a [`crate::takeover::TurnAnswer`].
+    Turn(TurnRequest),
     /// The reply is a [`LossReply`].
     Losses { rewritten: Vec<Rewrite>, check: Option<SyncCheck> },
 }
@@ -53,6 +55,9 @@ pub(super) fn answer(
             Ok(Inquiry::Paths { inodes }) => serde_json::to_vec(&paths(&fs, &inodes)),
             Ok(Inquiry::Losses { rewritten, check }) => {
                 serde_json::to_vec(&LossReply::of(id.clone(), tracker.upgrade().as_deref(), &rewritten, check))
+            }
+            Ok(Inquiry::Turn(request)) => {
+                serde_json::to_vec(&tracker.upgrade().and_then(|it| Some(it.directory_watch.get()?.answer(request))))
             }
             Err(_) => locks.answer(request),
         };

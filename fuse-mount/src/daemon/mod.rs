@@ -39,6 +39,7 @@ mod crash;
 mod dependents;
 pub mod detach;
 mod device;
+mod directory_flocks;
 pub(crate) mod directory_locks;
 mod driver;
 #[doc(hidden)]

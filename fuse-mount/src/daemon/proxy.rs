@@ -6,6 +6,7 @@ use std::ffi::OsString;
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 
+use super::directory_flocks::keeper;
 use crate::coherence::execute_probe;
 use crate::error::status;
 use crate::kernel::Notifier;
@@ -40,6 +41,14 @@ pub fn run_as_proxy(arguments: &[OsString]) -> u8 {
     std::mem::forget(namespace);
     rustix::thread::set_name(c"lunfs-proxy").ok();
     super::memory::protect_child();
+    if let [role, major, minor] = arguments
+        && role == keeper::ARGUMENT
+    {
+        rustix::thread::set_name(c"lunfs-keeper").ok();
+        let [major, minor] = [major, minor].map(|number| number.to_str()?.parse().ok());
+        let served = major.zip(minor).and_then(|(major, minor)| keeper::serve(FsId { major, minor }).ok());
+        return served.map_or(status::SYSTEM, |()| status::OK);
+    }
     let watched = arguments.first().and_then(|number| number.to_str()?.parse().ok());
     let abort = || {
         // The number of a connection that has ended may belong to another mount by now.

@@ -17,6 +17,7 @@ mod range_set;
 mod ranges;
 mod requests;
 mod signalling;
+mod turns;
 mod wait_limits;
 mod witness;
 
@@ -40,6 +41,7 @@ use grace::Grace;
 pub(crate) use grace::Protection;
 pub(crate) use held_locks::HeldLock;
 use lock_releases::Releases;
+pub(crate) use turns::Turn;
 use wait_limits::WaitLimits;
 pub(crate) use witness::{MembershipSnapshot, Witness};
 

@@ -54,6 +54,8 @@ pub(crate) struct Author {
     pub(crate) pid: u32,
     /// A hash of the process's name, which the workers of a server share.
     pub(crate) command: u64,
+    /// The PIDs of the process and of its ancestors.
+    pub(crate) ancestry: Arc<[u32]>,
     pub(crate) program: Arc<[ProgramId]>,
     /// The daemon has started the process, which ends with the daemon.
     pub(crate) is_service: bool,
@@ -163,7 +165,8 @@ impl Authors {
             let pid = ancestry.processes.first().map_or(0, |it| it.process);
             let command =
                 BuildHasherDefault::<DefaultHasher>::new().hash_one(ancestry.processes.first().map(|it| &it.name));
-            Author { pid, command, program: ancestry.program().into(), is_service: ancestry.is_service }
+            let pids = ancestry.processes.iter().map(|it| it.process).collect();
+            Author { pid, command, ancestry: pids, program: ancestry.program().into(), is_service: ancestry.is_service }
         })
     }
 }

@@ -18,6 +18,7 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::process::CommandExt;
 use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
 use block::ofd::{self, LockType, Range};
@@ -44,6 +45,9 @@ const CONTINUE_AFTER: Duration = Duration::from_millis(500);
 static PROXY: Mutex<Option<Arc<Proxy>>> = Mutex::new(None);
 /// The thread IDs of the workers that are executing a call of this process.
 static BUSY_WORKERS: Mutex<Vec<u32>> = Mutex::new(Vec::new());
+
+/// The PID of the [keeper](crate::daemon::directory_flocks), or 0.
+static KEEPER: AtomicU32 = AtomicU32::new(0);
 
 /// Selects the module that decodes a call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -103,9 +107,19 @@ pub(crate) fn enable(served: BorrowedFd<'_>, clone: OwnedFd, number: u32, is_laz
     *PROXY.lock() = Some(proxy);
 }
 
-/// Whether a request of `thread` comes from this daemon: from a worker on its behalf, or from one of its threads.
+pub(crate) fn set_keeper(pid: u32) {
+    KEEPER.store(pid, Ordering::Relaxed);
+}
+
+pub(crate) fn keeper() -> Option<u32> {
+    Some(KEEPER.load(Ordering::Relaxed)).filter(|pid| *pid != 0)
+}
+
+/// Whether a request of `thread` comes from this daemon: from a worker or the keeper, or from one of its threads.
 pub(crate) fn is_own(thread: u32) -> bool {
-    BUSY_WORKERS.lock().contains(&thread) || proc::path("self", &format!("task/{thread}")).exists()
+    keeper() == Some(thread)
+        || BUSY_WORKERS.lock().contains(&thread)
+        || proc::path("self", &format!("task/{thread}")).exists()
 }
 
 /// Has a worker execute `request`, and returns its result. `None`: no proxy is enabled, or none works. Blocks, but a

@@ -13,6 +13,7 @@
 //! The transport calls this layer only as a [`crate::kernel::native::intercept::Interceptor`], and this layer calls the
 //! filesystem only as a [`TrackedService`].
 
+mod directory_watch;
 mod ledger;
 mod service;
 mod standby;
@@ -21,6 +22,9 @@ pub(crate) mod stepped;
 mod suspects;
 mod tracker;
 
+pub(crate) use directory_watch::{
+    DirectoryWatch, InheritedDirectory, OpenDirectory, OpenStyle, TurnAnswer, TurnRequest,
+};
 pub(crate) use ledger::{DentryStore, HeaderField, Ledger, StoredDentry};
 pub(crate) use service::{
     DIRECTORY_LOCK, GrantedLock, InheritedInode, PeerLosses, Rewrite, SurvivorLocks, SyncCheck, TrackedService,

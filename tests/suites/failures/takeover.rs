@@ -23,6 +23,7 @@ use lunfs_tests::watchdog::Watchdog;
 use rustix::fs::{AtFlags, CWD, FlockOperation, Mode, OFlags, flock};
 use serde_json::Value;
 
+mod directory_flocks;
 mod losses;
 mod program;
 mod survivors;

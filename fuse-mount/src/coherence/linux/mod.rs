@@ -19,7 +19,7 @@ use crate::caller::{self, DataRequest, ThreadState};
 use crate::kernel::{FuseNodeId, FuseProtocol, Notifier};
 use crate::system::mountinfo::FsId;
 use crate::system::{connection, features};
-pub(crate) use probe::execute as execute_probe;
+pub(crate) use probe::{InodeAddress, execute as execute_probe, open_inode};
 
 #[derive(Debug)]
 pub(crate) struct Linux {

@@ -221,9 +221,7 @@ pub(crate) fn execute(request: &[u8]) -> io::Result<Vec<u8>> {
         ProbeRequest::Buffer(read) => return Ok(serde_json::to_vec(&read.destinations())?),
         ProbeRequest::Source(write) => return Ok(serde_json::to_vec(&write.source())?),
     };
-    let fs = FsId { major: target.fs.0, minor: target.fs.1 };
-    let by_handle = open_mount(fs).and_then(|mount| open_by_handle(&mount, target));
-    let inode = by_handle.or_else(|error| open_through_requester(fs, target).ok_or(error))?;
+    let inode = open_target(target)?;
     let outcome: ProbeResult = run_action(&inode, target.action)
         .and_then(|()| stat(&inode, AtFlags::STATX_DONT_SYNC))
         .map(|stat| {
@@ -231,6 +229,29 @@ pub(crate) fn execute(request: &[u8]) -> io::Result<Vec<u8>> {
         })
         .map_err(|error| error.raw_os_error().unwrap_or(libc::EIO));
     Ok(serde_json::to_vec(&outcome)?)
+}
+
+fn open_target(target: ProbeTarget) -> io::Result<OwnedFd> {
+    let fs = FsId { major: target.fs.0, minor: target.fs.1 };
+    let by_handle = open_mount(fs).and_then(|mount| open_by_handle(&mount, target));
+    by_handle.or_else(|error| open_through_requester(fs, target).ok_or(error))
+}
+
+/// An inode that the kernel holds.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub(crate) struct InodeAddress {
+    pub(crate) fs: (u32, u32),
+    /// The kernel's node ID.
+    pub(crate) node: u64,
+    pub(crate) ino: u64,
+    pub(crate) generation: u64,
+    /// A thread that may have it open.
+    pub(crate) requester: u32,
+}
+
+/// Opens an inode with `O_PATH`. Not for a thread of the daemon, because it may send requests.
+pub(crate) fn open_inode(InodeAddress { fs, node, ino, generation, requester }: InodeAddress) -> io::Result<OwnedFd> {
+    open_target(ProbeTarget { fs, node, ino, generation, requester, action: Action::Nothing })
 }
 
 fn open_mount(fs: FsId) -> io::Result<OwnedFd> {

@@ -74,7 +74,7 @@ pub(crate) fn release_early(ledger: &Ledger) {
     ledger.set(HeaderField::Epoch, ledger.get(HeaderField::Epoch).saturating_sub(1));
 }
 
-fn recorded_snapshot(ledger: &Ledger) -> Option<MembershipSnapshot> {
+pub(in super::super) fn recorded_snapshot(ledger: &Ledger) -> Option<MembershipSnapshot> {
     let [epoch, admissions, peers] =
         [HeaderField::Epoch, HeaderField::Admissions, HeaderField::Peers].map(|field| ledger.get(field));
     (epoch != 0 && ledger.is_extended()).then_some(MembershipSnapshot { epoch, admissions, peers })

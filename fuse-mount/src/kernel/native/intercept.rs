@@ -65,6 +65,8 @@ pub(crate) trait InterceptedRequest: Debug + Send + Sync {
     /// Records an open file description of `created`, or else of the request's inode. Returns its handle, which is
     /// never 0.
     fn open(&self, created: Option<FuseNodeId>, handle: u64) -> u64;
+    /// Whether the description of an OPENDIR may be listed from the kernel's cache.
+    fn may_cache_readdir(&self) -> bool;
     /// Whether the data of a READ may be sent to the kernel.
     fn may_deliver(&self) -> BoxFuture<'_, bool>;
     /// Calls `send` with the error number of the reply, unless the request is left to the next process.

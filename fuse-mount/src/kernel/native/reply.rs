@@ -153,7 +153,9 @@ impl FuseReply {
 
     /// Replies to OPENDIR. With a handle, the kernel caches the directory's readdir results.
     pub(super) fn opened_directory(self, handle: Option<u64>) {
-        let open_flags = handle.map_or(0, |_| open::CACHE_DIR | open::KEEP_CACHE);
+        let may_cache = self.tracked.as_ref().is_none_or(|tracked| tracked.may_cache_readdir());
+        let open_flags =
+            handle.map_or(0, |_| if may_cache { open::CACHE_DIR | open::KEEP_CACHE } else { open::KEEP_CACHE });
         let fh = self.open(None, handle.unwrap_or(0));
         self.value(&OpenOut { fh, open_flags, backing_id: 0 });
     }

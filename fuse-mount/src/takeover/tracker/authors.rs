@@ -56,7 +56,7 @@ pub(super) fn read(record: LedgerRecord) -> Author {
         GROUP => [ProgramId::Group(record.get(DETAIL))].into(),
         _ => [pid].into_iter().chain(ancestors).filter(|pid| *pid != 0).map(ProgramId::Process).collect(),
     };
-    Author { pid, command: 0, program, is_service: record.get(ROLE) & IS_SERVICE != 0 }
+    Author { pid, program, is_service: record.get(ROLE) & IS_SERVICE != 0, ..Author::default() }
 }
 
 /// The records with `role`, each with its `SUBJECT` word.

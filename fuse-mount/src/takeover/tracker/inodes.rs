@@ -23,6 +23,7 @@ use crate::takeover::{DIRECTORY_LOCK, GrantedLock, InheritedInode, UnsyncedState
 mod directory_locks;
 mod inheritance;
 pub(super) mod inventory;
+mod open_directories;
 mod refused_handles;
 mod sync_errors;
 
@@ -75,6 +76,9 @@ const CLEARED: u64 = 128;
 const LOST_LOCK: u64 = 256;
 /// Handle flag: it has tested a file lock, or has requested an exclusive one.
 const TESTED: u64 = 512;
+/// Handle flags of a directory: its [style](crate::takeover::OpenStyle).
+const PLAIN: u64 = 1024;
+const KEEPER: u64 = 2048;
 
 /// Removes the tag of an alias. The result is the node ID by which the service knows the inode.
 pub(super) const fn untagged(id: FuseNodeId) -> FuseNodeId {

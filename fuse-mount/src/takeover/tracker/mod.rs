@@ -4,6 +4,7 @@
 mod authors;
 mod calls;
 mod changes;
+mod directories;
 mod footprint;
 mod inodes;
 mod intercept;
@@ -33,7 +34,7 @@ use crate::kernel::native::{Opcode, StoppableThreads};
 use crate::kernel::{AdvisoryLock, Errno, FuseNodeId};
 use crate::programs::processes::DeviceNumber;
 use crate::programs::{Authors, ThreadCache};
-use crate::takeover::{PeerLosses, SurvivorLocks, TrackedService, TrackerHost};
+use crate::takeover::{DirectoryWatch, PeerLosses, SurvivorLocks, TrackedService, TrackerHost};
 use calls::Calls;
 use inodes::{Adoption, Inodes, untagged};
 pub(super) use inodes::{has_unsynced, mark_unwritten};
@@ -94,6 +95,8 @@ pub(crate) struct Tracker {
     pub(crate) peers: OnceLock<(Box<dyn SurvivorLocks>, DeviceNumber)>,
     /// Set if the node can ask its peers.
     pub(crate) peer_losses: OnceLock<Arc<dyn PeerLosses>>,
+    /// Set if flock(2) on a directory applies across nodes.
+    pub(crate) directory_watch: OnceLock<Arc<dyn DirectoryWatch>>,
     authors: Authors,
     refused: RefusedPrograms,
     /// The inodes with a lost change that this daemon has found, and whose authors are not among the refused processes.
@@ -174,6 +177,7 @@ impl Tracker {
             is_synchronous: AtomicBool::new(false),
             mapping_recovery: Mutex::default(),
             peers: OnceLock::new(),
+            directory_watch: OnceLock::new(),
             peer_losses: OnceLock::new(),
             unattributed: OnceLock::new(),
             permitted: ThreadCache::default(),

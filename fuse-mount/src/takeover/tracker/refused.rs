@@ -143,7 +143,7 @@ impl RefusedPrograms {
         *self.members.lock() = members;
     }
 
-    /// All processes, and whether none can be missing. Calls `visit` for each except this daemon. A process can fork
+    /// All processes, and whether none can be missing. Calls `visit` for each except lunfs's own. A process can fork
     /// and exit after a scan, so the scan is repeated until it shows no new process.
     fn snapshot(&self, mut visit: impl FnMut(u32)) -> (BTreeMap<u32, ProcessInfo>, bool) {
         let mut seen = HashSet::new();
@@ -158,7 +158,7 @@ impl RefusedPrograms {
             }
             for pid in new {
                 infos.extend(self.processes.process_info(pid).map(|it| (pid, it)));
-                if pid != std::process::id() {
+                if pid != std::process::id() && Some(pid) != crate::proxy::keeper() {
                     visit(pid);
                 }
             }

@@ -10,6 +10,7 @@ use fs_core::types::fast::boxed;
 use futures_util::future::BoxFuture;
 
 use super::calls::RequestWatch;
+use super::directories::DirectoryOpening;
 use super::footprint::RequestFootprint;
 use super::inodes::{Adoption, Inodes, Opening, untagged};
 use super::refusal::{BLOCKED_FAULT_MAX, BLOCKED_MAX};
@@ -21,7 +22,7 @@ use crate::kernel::native::{FuseRequest, Opcode, RequestHeader, Setattr};
 use crate::kernel::{AdvisoryLock, Entry, Errno, FuseNodeId, LockKind};
 use crate::programs::Author;
 use crate::takeover::ledger::{HeaderField, RequestSlot, state};
-use crate::takeover::{Rewrite, SyncCheck};
+use crate::takeover::{OpenStyle, Rewrite, SyncCheck};
 
 /// What the ledger records if the request succeeds.
 #[derive(Debug, Clone, Copy)]
@@ -33,6 +34,7 @@ enum LedgerEffect {
         is_writable: bool,
         can_map: bool,
     },
+    OpensDirectory(OpenStyle),
     Locks {
         handle: u64,
         lock: AdvisoryLock,
@@ -82,6 +84,7 @@ pub(super) struct TrackedRequest {
     /// The requesting process, if the request changes something, syncs a file or opens a file `O_RDWR`.
     author: Author,
     opening: OnceLock<Opening>,
+    directory: Option<DirectoryOpening>,
 }
 
 impl TrackedRequest {
@@ -105,6 +108,7 @@ impl TrackedRequest {
             is_refused: false,
             author: Author::default(),
             opening: OnceLock::new(),
+            directory: None,
         };
         if let Some(request) = request {
             tracked.footprint = RequestFootprint::extract(header, request);
@@ -119,6 +123,15 @@ impl TrackedRequest {
                 }
                 tracked.admission = tracked.check(inodes, request);
             });
+            match (tracker.directory_watch.get(), &*request) {
+                (Some(watch), FuseRequest::Readdir(read) | FuseRequest::Readdirplus(read)) if read.after == 0 => {
+                    watch.note_use(read.handle, true);
+                }
+                (Some(watch), FuseRequest::Fsync { handle, .. }) if header.opcode == Opcode::FSYNCDIR => {
+                    watch.note_use(*handle, false);
+                }
+                _ => {}
+            }
         }
         tracked
     }
@@ -153,6 +166,7 @@ impl TrackedRequest {
                 self.effect =
                     LedgerEffect::Opens { is_writable: mode != libc::O_RDONLY, can_map: mode == libc::O_RDWR };
             }
+            FuseRequest::Opendir { flags } => self.effect = LedgerEffect::OpensDirectory(OpenStyle::of(flags)),
             // A revoked handle can still release the locks that it has kept.
             FuseRequest::Setlk { handle, lock: lock @ AdvisoryLock { kind: LockKind::Unlock, .. }, .. } => {
                 inodes.lock(handle, lock);
@@ -286,6 +300,32 @@ impl TrackedRequest {
         Err(Errno::IO)
     }
 
+    /// Prepares for a flock(2) on a new description of a directory, and refuses the changes of a program that has got
+    /// such a lock beside another node.
+    async fn check_directory_locks(&mut self) -> Result<(), Errno> {
+        let thread = self.slot.pid();
+        if let LedgerEffect::OpensDirectory(style) = self.effect {
+            self.directory = self.tracker.begin_opendir(self.id(), style, thread);
+            if let Some(directory) = self.directory.as_mut().filter(|_| style == OpenStyle::Plain) {
+                directory.prepare().await;
+            }
+            return Ok(());
+        }
+        let is_change = self.footprint.changes[0].is_some() && !self.slot.is_writeback()
+            || matches!(self.effect, LedgerEffect::Opens { is_writable: true, .. });
+        let Some(watch) = self.tracker.directory_watch.get().filter(|watch| watch.needs_checks()) else {
+            return Ok(());
+        };
+        // A process that is about to read must have its lock confirmed too, or it could change what it has read later.
+        if !(is_change || self.opcode == Opcode::OPEN) || !watch.is_stopped(thread).await || !is_change {
+            return Ok(());
+        }
+        if self.slot.is_direct_write() {
+            self.tracker.update(|inodes| self.footprint.handles[0].map(|handle| inodes.set_refused(handle, true)));
+        }
+        self.refuse(Errno::NOLCK, "its program has locked a directory beside another node")
+    }
+
     /// Makes a sync fail after it has run, if it covers lost content.
     async fn check_sync(&mut self, check: Option<SyncCheck>, handle: u64) -> Result<(), Errno> {
         let tracker = &self.tracker;
@@ -320,6 +360,7 @@ impl TrackedRequest {
                 }
                 adopted?;
             }
+            self.check_directory_locks().await?;
             if let LedgerEffect::Syncs { check, handle } = self.effect {
                 self.check_sync(check, handle).await?;
             }
@@ -334,6 +375,11 @@ impl TrackedRequest {
         if admitted.is_err() && self.opcode == Opcode::WRITE && self.slot.locks_pages() {
             let (offset, len) = (self.slot.io().offset, self.slot.io().size);
             self.tracker.service.write_refused(untagged(self.id()), offset..offset.saturating_add(len.into()));
+        }
+        if let Some((watch, handle)) = self.tracker.directory_watch.get().zip(self.released)
+            && self.opcode == Opcode::RELEASEDIR
+        {
+            watch.release(handle);
         }
         match self.released {
             // The kernel ignores the result. A repeated RELEASE must not reach the service twice.
@@ -436,9 +482,19 @@ impl InterceptedRequest for TrackedRequest {
             if is_writable {
                 inodes.changes.locate(id, || self.path(id));
             }
-            self.opening.get_or_init(|| inodes.open(id, handle, is_writable, mapper));
+            let opening = self.opening.get_or_init(|| inodes.open(id, handle, is_writable, mapper));
+            if let LedgerEffect::OpensDirectory(style) = self.effect {
+                opening.set_style(style);
+            }
         });
+        if let Some(directory) = &self.directory {
+            directory.opened(handle);
+        }
         handle
+    }
+
+    fn may_cache_readdir(&self) -> bool {
+        !self.directory.as_ref().is_some_and(|directory| directory.shows_listing)
     }
 
     fn may_deliver(&self) -> BoxFuture<'_, bool> {

@@ -33,7 +33,7 @@ impl Pair {
         loss
     }
 
-    fn lost_paths(&self) -> Vec<String> {
+    pub(super) fn lost_paths(&self) -> Vec<String> {
         let files = &self.loss(Value::is_object)["files"];
         files.as_array().unwrap().iter().map(|file| file["path"].as_str().unwrap().to_owned()).collect()
     }

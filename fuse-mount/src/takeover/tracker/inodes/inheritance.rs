@@ -121,7 +121,7 @@ impl Inodes {
         self.revoke(id, WRITABLE);
     }
 
-    fn record_loss(&mut self, id: FuseNodeId, loss_flags: u64) {
+    pub(super) fn record_loss(&mut self, id: FuseNodeId, loss_flags: u64) {
         for handle in self.handles_of(id).filter(|_| id != FuseNodeId::ROOT) {
             handle.record.mark(FLAGS, AT_LOSS, true);
         }

@@ -4,7 +4,7 @@ use std::collections::HashSet;
 
 use super::super::losses::SEARCHING;
 use super::super::{authors, incarnation_of};
-use super::{AT_LOSS, CLEARED, FLAGS, Handle, ID, Inodes, LOST_LOCK, REVOKED, UNCONFIRMED, WRITABLE, untagged};
+use super::{AT_LOSS, CLEARED, FLAGS, Handle, ID, Inodes, KEEPER, LOST_LOCK, REVOKED, UNCONFIRMED, WRITABLE, untagged};
 use crate::kernel::FuseNodeId;
 use crate::takeover::ledger::HeaderField;
 
@@ -19,9 +19,10 @@ impl Inodes {
     }
 
     /// Whether a handle keeps the refusal in force: one of a lost file or, if `counts_all`, any from before the loss.
-    /// An unconfirmed one does not, because it may never be released.
+    /// An unconfirmed one does not, because it may never be released, and nor does a blocker.
     pub(in super::super) fn has_handles_before_loss(&self, counts_all: bool) -> bool {
-        self.handles_before_loss().any(|handle| (counts_all || handle.has(AT_LOSS)) && !handle.has(UNCONFIRMED))
+        self.handles_before_loss()
+            .any(|handle| (counts_all || handle.has(AT_LOSS)) && !handle.has(UNCONFIRMED | KEEPER))
     }
 
     /// The inode numbers of the files that may have been open since their loss.

@@ -1,0 +1,78 @@
+//! The cluster locks behind [flock(2) on directories](crate::daemon::directory_flocks), which are only ever tried.
+
+use std::sync::Arc;
+
+use dlm::{Class, Input, LockId, Mode, RequestFlags, ResourceName};
+
+use super::FileLocks;
+use crate::kernel::{AdvisoryLock, FuseNodeId, LockKind};
+
+const TURN: Class = Class(12);
+
+/// The right to let local programs lock a directory in one mode. Dropping it releases it.
+pub(crate) struct Turn {
+    locks: Arc<FileLocks>,
+    lock: LockId,
+    incarnation: dlm::NodeId,
+    is_exclusive: bool,
+}
+
+impl Turn {
+    /// The lock by which the [witness](super::Witness) knows a turn. The kernel sends no byte range of a directory, so
+    /// it conflicts only with other turns.
+    pub(crate) const fn as_use(is_exclusive: bool) -> AdvisoryLock {
+        let kind = if is_exclusive { LockKind::Exclusive } else { LockKind::Shared };
+        AdvisoryLock { owner: 0, start: 0, end: u64::MAX, kind, pid: 0, flock: false }
+    }
+
+    pub(crate) const fn is_exclusive(&self) -> bool {
+        self.is_exclusive
+    }
+
+    /// False once the node has resumed after an eviction.
+    pub(crate) fn is_valid(&self) -> bool {
+        self.locks.incarnation() == Some(self.incarnation)
+    }
+
+    pub(crate) fn share(&mut self) {
+        if std::mem::take(&mut self.is_exclusive) && self.is_valid() {
+            let (lock, mode, manner) = (self.lock, Mode::ProtectedRead, RequestFlags::default());
+            self.locks.member.lock(Input::Convert { lock, mode, manner, value: None }).ok();
+        }
+    }
+}
+
+impl Drop for Turn {
+    fn drop(&mut self) {
+        if self.is_valid() {
+            self.locks.unlock(self.lock);
+        }
+    }
+}
+
+impl FileLocks {
+    fn incarnation(&self) -> Option<dlm::NodeId> {
+        self.member.inspect(|node| node.locks().map(|locks| locks.me()))
+    }
+
+    /// Takes a directory's turn unless a peer has a conflicting one. Waits while a peer restarts. May be dropped.
+    pub(crate) async fn try_turn(
+        self: &Arc<Self>,
+        node: FuseNodeId,
+        generation: u64,
+        is_exclusive: bool,
+    ) -> Option<Turn> {
+        let _permit = self.grace.permit().await;
+        let incarnation = self.incarnation()?;
+        let name = ResourceName { class: TURN, number: node.0, generation };
+        let mode = if is_exclusive { Mode::Exclusive } else { Mode::ProtectedRead };
+        let guard = tokio::select! {
+            biased;
+            () = self.grace.revoked() => return None,
+            guard = self.acquire(name, mode, RequestFlags { try_only: true, alternate: None }) => guard.ok()?,
+        };
+        self.wait_for_lease().await.ok()?;
+        self.witness.record_use(node, Turn::as_use(is_exclusive));
+        Some(Turn { locks: Arc::clone(self), lock: guard.keep(), incarnation, is_exclusive })
+    }
+}

@@ -1,0 +1,42 @@
+//! Records how directories were opened, which [flock(2) on them](crate::daemon::directory_flocks) depends on.
+
+use super::super::subject::LOST_LOCKS;
+use super::{FLAGS, ID, Inodes, KEEPER, LOST_LOCK, Opening, PLAIN, UNCONFIRMED, untagged};
+use crate::kernel::FuseNodeId;
+use crate::takeover::{InheritedDirectory, OpenDirectory, OpenStyle};
+
+impl Opening {
+    pub(in super::super) fn set_style(self, style: OpenStyle) {
+        self.0.mark(FLAGS, PLAIN, style == OpenStyle::Plain);
+        self.0.mark(FLAGS, KEEPER, style == OpenStyle::Keeper);
+    }
+}
+
+impl Inodes {
+    /// Omits an unconfirmed handle, which may never be released.
+    pub(in super::super) fn open_directories(&self) -> Vec<InheritedDirectory> {
+        let handles = self.handles.values().filter(|it| self.is_directory(it.node()) && !it.has(UNCONFIRMED));
+        let described = handles.filter_map(|handle| {
+            let id = handle.node();
+            let directory = OpenDirectory { id, node: untagged(id), generation: self.generation(id)? };
+            let style = match (handle.has(KEEPER), handle.has(PLAIN)) {
+                (true, _) => OpenStyle::Keeper,
+                (_, true) => OpenStyle::Plain,
+                _ => OpenStyle::Listing,
+            };
+            Some(InheritedDirectory { directory, handle: handle.record.get(ID), style })
+        });
+        described.collect()
+    }
+
+    /// Any description of the directory may be the one with the lock.
+    pub(in super::super) fn lose_directory_lock(&mut self, id: FuseNodeId) {
+        self.losses.begin_refusal();
+        self.record_loss(id, LOST_LOCKS);
+        let holders = self.handles_of(id).filter(|it| !it.has(KEEPER | UNCONFIRMED)).map(|it| it.record);
+        for holder in holders.collect::<Vec<_>>() {
+            holder.mark(FLAGS, LOST_LOCK | super::AT_LOSS, true);
+            self.lost_locks.insert(holder.get(ID));
+        }
+    }
+}
