@@ -22,9 +22,9 @@ use crate::services::{ServiceCluster, WAIT_MAX};
 use crate::volume::binary_named;
 
 const MANAGER: &str = "/lib/systemd/systemd";
-/// `$1` is the node's control group; the rest are the arguments of [`BOOT`].
+/// `$1` is the node's control group; the rest are the arguments of [`BOOT`]. The manager gets session 1, as PID 1 has.
 const ENTER: &str = r#"echo $$ >"$1/cgroup.procs"; shift
-    exec unshare --mount --pid --ipc --cgroup --fork --mount-proc --kill-child sh -ec "$@""#;
+    exec unshare --mount --pid --ipc --cgroup --fork --mount-proc --kill-child setsid sh -ec "$@""#;
 /// `$1` is the test's directory, and `$2` the test's own preparation of a node.
 const BOOT: &str = r#"mount -t tmpfs -o mode=755 run /run; mkdir -p /run/systemd/system /run/xdg
     mount -t cgroup2 none /sys/fs/cgroup

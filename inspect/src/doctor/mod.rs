@@ -10,6 +10,7 @@ mod multipath;
 mod network;
 mod selinux;
 mod storage;
+mod units;
 
 use std::path::Path;
 use std::sync::Arc;
@@ -104,6 +105,7 @@ pub fn examine_with(path: &Path, daemon: Option<&Daemon>, parser: OptionParser) 
     let examined = examine_cluster(device::open(path)?, path, daemon);
     let mut findings = runtime.block_on(examined).with_context(|| text(path))?;
     findings.extend(fstab::check(path, parser));
+    findings.extend(daemon.and_then(|daemon| units::check(daemon.mounted_on())));
     findings.extend(kernel::check(daemon));
     findings.extend(selinux::check(daemon));
     if let Some((daemon, found)) = daemon.and_then(|daemon| Some((daemon, daemon.symptoms().ok()?))) {

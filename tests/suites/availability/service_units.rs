@@ -40,6 +40,52 @@ fn replace_server(cluster: &SystemdCluster, node: usize, fault: impl FnOnce(u32)
     cluster.await_owner("app", node);
 }
 
+/// Waits until the manager of the first node sleeps in a request to the volume.
+fn await_blocked_manager(cluster: &SystemdCluster) {
+    let channel = format!("/proc/{}/wchan", cluster.manager(0));
+    until("the manager waits for the volume", WAIT_MAX, || {
+        std::fs::read_to_string(&channel).is_ok_and(|it| it.contains("request_wait_answer") || it.contains("fuse"))
+    });
+}
+
+#[test]
+fn a_condition_waits_for_a_blocked_volume_and_doctor_lists_its_unit() {
+    let (_watchdog, cluster) = booted("unit-condition", 2, "dead_after=120", &[]);
+    let dir = cluster.dir();
+    let bash = |node: usize, script: &str| cluster.run(node, &["bash", "-ec", script, &dir]);
+    let prepare = r#"echo rows >"$0/table"; lunfs sync "$0"; cp "$(type -P stat)" /run/systemd-fstab-generator
+        printf '%s\n' [Unit] "ConditionPathExists=|!$0/table" "ConditionPathIsDirectory=|!$0" [Service] Type=oneshot \
+            'ExecStart=/bin/touch /run/set-up' >/run/systemd/system/setup.service"#;
+    bash(0, prepare).ok();
+    let findings = cluster.run(0, &["lunfs", "doctor", &dir]).stdout;
+    assert!(findings.contains(&format!("setup.service: ConditionPathExists=|!{dir}/table")), "{findings}");
+
+    let image = cluster.network().volume().image().to_owned();
+    let (peer, away) = (cluster.daemon(1), cluster.path("away.img"));
+    let start_while_blocked = |unblock: &dyn Fn()| {
+        std::thread::scope(|scope| {
+            let start = scope.spawn(|| cluster.run(0, &["systemctl", "start", "setup"]));
+            await_blocked_manager(&cluster);
+            // This request is younger than the manager's, so both have reached any limit once it has failed.
+            let generator = bash(0, r#"until ! /run/systemd-fstab-generator "$0"; do sleep 0.1; done"#);
+            unblock();
+            assert!(generator.stderr.contains("timed out"), "{}", generator.text());
+            start.join().unwrap().ok();
+        });
+        assert_eq!(bash(0, "test -e /run/set-up").status, 1, "the setup has run over existing data");
+    };
+    bash(1, r#"touch "$0/other""#).ok();
+    signal(peer, Signal::STOP);
+    start_while_blocked(&|| signal(peer, Signal::CONT));
+
+    let daemon = cluster.daemon(0);
+    bash(1, r#"touch "$0/another""#).ok();
+    std::fs::rename(&image, &away).unwrap();
+    signal(daemon, Signal::KILL);
+    start_while_blocked(&|| std::fs::rename(&away, &image).unwrap());
+    cluster.end();
+}
+
 #[test]
 fn a_move_waits_for_all_units_that_stop_with_the_named_one() {
     let slow = format!("{SLEEP}ExecStop=/bin/sh -c 'sleep 1; echo %n >>DIR/stopped'\n");

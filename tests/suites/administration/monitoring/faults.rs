@@ -152,10 +152,10 @@ fn df_and_generators_answer_while_a_failed_node_holds_the_root_directory() {
     a.umount();
 }
 
-/// Runs stat(1) as a generator of systemd.
+/// Runs stat(1) as the fstab generator of systemd.
 fn assert_generator_times_out(site: &Site, path: &Path) {
-    let script = r#"install -D "$(type -P stat)" "$1/stat"; timeout -s KILL 30 "$1/stat" "$2""#;
-    let outcome = bash(script, [&site.scratch.path("system-generators"), path]).status_is(&[1]);
+    let script = r#"install "$(type -P stat)" "$1"; timeout -s KILL 30 "$1" "$2""#;
+    let outcome = bash(script, [&site.scratch.path("systemd-fstab-generator"), path]).status_is(&[1]);
     assert!(outcome.stderr.contains("timed out"), "{}", outcome.stderr);
 }
 
