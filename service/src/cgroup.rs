@@ -4,7 +4,8 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::io::Errno;
+use rustix::process::{Pid, Signal, kill_process, test_kill_process};
 use support::proc;
 
 /// A killed process never runs again, but its exit can wait for the volume indefinitely.
@@ -40,6 +41,12 @@ pub(crate) fn of_units(units: &[String]) -> Vec<PathBuf> {
     let groups = slices.flat_map(|slice| names.iter().map(move |name| slice.join(name)));
     let own = own();
     groups.filter(|group| group.is_dir() && !own.iter().any(|own| own.starts_with(group))).collect()
+}
+
+/// Whether this process sees the groups of systemd, and may kill all processes of `units`.
+pub(crate) fn can_kill_units(units: &[String]) -> bool {
+    let mut found = of_units(units).into_iter().flat_map(|group| processes(&group));
+    !processes_at("/init.scope").is_empty() && found.all(|process| test_kill_process(process) != Err(Errno::PERM))
 }
 
 /// The processes of the group whose path within systemd's hierarchy is `path`.

@@ -2,6 +2,10 @@
 //!
 //! Each unit gets a drop-in below `/run` with `Restart=no` and a condition on the *owner file*, which exists only while
 //! a supervisor wants the unit active. A change of owner therefore needs no reload.
+//!
+//! systemd tests a condition only at the beginning of a start, and never for a stop. The drop-in therefore also names an
+//! empty *commands file* as `EnvironmentFile=`. systemd reads that just before it forks any command of the unit, and
+//! fails the command if the file is missing.
 
 use std::collections::BTreeSet;
 use std::fs::{File, Permissions, TryLockError};
@@ -42,6 +46,10 @@ impl DropIn {
         Path::new(OWNER_FILES).join(format!("{}.owner", self.key))
     }
 
+    fn commands_file(&self) -> PathBuf {
+        Path::new(OWNER_FILES).join(format!("{}.commands", self.key))
+    }
+
     /// Excludes other sweeps and instances of the unit on this host. `None`: one of them holds the lock.
     pub(super) fn try_lock(&self) -> io::Result<Option<File>> {
         std::fs::create_dir_all(OWNER_FILES)?;
@@ -55,7 +63,21 @@ impl DropIn {
     }
 
     pub(super) fn allow_starts(&self) -> io::Result<()> {
+        File::create(self.commands_file())?;
         File::create(self.owner_file()).map(drop)
+    }
+
+    /// Keeps systemd from running any further command of the units, until starts are allowed. Returns whether that has
+    /// succeeded.
+    pub(super) fn forbid_commands(&self) -> bool {
+        std::fs::remove_file(self.commands_file()).err().is_none_or(|error| error.kind() == io::ErrorKind::NotFound)
+    }
+
+    /// Whether [`Self::forbid_commands`] takes effect on `unit`. The state has only its last environment file, and no
+    /// other must follow, because systemd can wait for that one.
+    pub(super) fn guards_commands_of(&self, unit: &State) -> bool {
+        let setting = format!("{} (ignore_errors=no)", self.commands_file().display());
+        !unit.is_service() || unit.get("LoadState") != "loaded" || unit.get("EnvironmentFiles") == setting
     }
 
     /// Returns whether starts were allowed.
@@ -70,15 +92,18 @@ impl DropIn {
         }
         let directory = directory_of(unit.id());
         let path = directory.join(&self.file_name);
+        let service = format!("[Service]\nRestart=no\nEnvironmentFile={}\n", self.commands_file().display());
         let text = format!(
             "# This unit belongs to a lunfs service and starts only on the node that owns it. See 'lunfs service list'.\n\
              [Unit]\nConditionPathExists={}\n{}",
             self.owner_file().display(),
-            if unit.is_service() { "[Service]\nRestart=no\n" } else { "" }
+            if unit.is_service() { service.as_str() } else { "" }
         );
         if std::fs::read(&path).is_ok_and(|found| found == text.as_bytes()) {
             return Ok(!unit.get("DropInPaths").contains(&self.file_name) && unit.get("NeedDaemonReload") == "yes");
         }
+        // An instance that was started by hand needs its stop commands.
+        File::create(self.commands_file())?;
         std::fs::create_dir_all(&directory)?;
         std::fs::write(&path, text)?;
         // systemd warns of a file that other users cannot read.

@@ -32,6 +32,9 @@ use crate::clock::monotonic_micros;
 const MEMBERS_MAX: usize = 128;
 const STATE_POLL: Duration = Duration::from_millis(50);
 const KILL_PAUSE_MAX: Duration = Duration::from_secs(1);
+/// How long a kill waits for systemd's confirmation if it has another proof. The daemon gives a supervisor 3 s for its
+/// kill, and peers power the machine off if the next daemon is late.
+const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(2);
 const WARN_EVERY: Duration = Duration::from_secs(60);
 /// Units of other types have no process of the service, and a mount unit may contain a daemon.
 const KILLED_TYPES: [&str; 3] = [".service", ".socket", ".scope"];
@@ -51,6 +54,8 @@ pub(crate) struct Unit {
     pub(crate) name: String,
     /// As of the last survey. The first is the named unit.
     members: Vec<String>,
+    /// As of the last survey, systemd runs no command of a member without the drop-in's commands file.
+    are_commands_guarded: bool,
 }
 
 impl Unit {
@@ -58,7 +63,7 @@ impl Unit {
     pub(crate) fn find(name: &str, mount: &Path) -> Option<Self> {
         let systemctl = Systemctl::find(mount)?;
         let drop_in = DropIn::new(name, mount);
-        Some(Self { systemctl, drop_in, name: name.to_owned(), members: vec![name.to_owned()] })
+        Some(Self { systemctl, drop_in, name: name.to_owned(), members: vec![name.to_owned()], are_commands_guarded: false })
     }
 
     /// Returns the units of `mount` that are not among `units` to the operator's control. Blocks.
@@ -176,6 +181,7 @@ impl Unit {
         } else {
             format!("name {} instead", programs.join(" or "))
         };
+        self.are_commands_guarded &= programs.is_empty();
         self.members.extend(programs);
         Ok(format!("unit {} has no process, and neither has a unit that stops with it; {remedy}", self.name))
     }
@@ -225,9 +231,23 @@ impl Unit {
         populated.inspect(|group| cgroup::kill(group)).count() > 0
     }
 
-    /// Kills all members. Returns only when systemd confirms that each has stopped, or waits for nothing but the exit
-    /// of killed processes: that can depend on the next daemon, which in turn waits for this call.
+    /// Kills all members, and returns only when none of them can run again.
+    ///
+    /// systemd may never confirm that, because it can itself wait for the volume, whose next daemon waits for this call.
+    /// It is proof enough that all processes are killed, and that systemd can start no other.
     pub(crate) fn kill(&mut self) {
+        let is_forbidden = self.drop_in.forbid_commands();
+        let began = Instant::now();
+        let is_dead = |unit: &Self| {
+            let is_due = is_forbidden && unit.are_commands_guarded && began.elapsed() >= CONFIRMATION_TIMEOUT;
+            is_due && cgroup::can_kill_units(&unit.killable())
+        };
+        self.kill_until_confirmed(is_dead);
+    }
+
+    /// Returns when systemd confirms that each member has stopped, or waits for nothing but the exit of killed
+    /// processes: that can depend on the next daemon. Returns `None` earlier if the unit `is_dead` after a kill.
+    fn kill_until_confirmed(&mut self, is_dead: impl Fn(&Self) -> bool) -> Option<()> {
         let mut stopping_since = None;
         let mut warned = Instant::now();
         let mut needs_job = true;
@@ -243,28 +263,31 @@ impl Unit {
                 began.elapsed()
             };
             let mut took = kill();
-            let wait = &mut |time: Duration| sleep(time.max(took * 4).min(KILL_PAUSE_MAX)).map(|()| took = kill());
+            let wait = &mut |time: Duration| {
+                std::thread::sleep(time.max(took * 4).min(KILL_PAUSE_MAX));
+                took = kill();
+                if is_dead(&known) { Err(()) } else { Ok(()) }
+            };
             if needs_job {
-                let Ok(reply) = self.systemctl.call(&["stop", "--no-block"], &self.members, wait);
-                needs_job = reply.is_err();
+                needs_job = self.systemctl.call(&["stop", "--no-block"], &self.members, wait).ok()?.is_err();
             }
-            let Ok(members) = self.survey(wait);
+            let members = self.survey(wait).ok()?;
             self.kill_processes();
             let are_all = |test: fn(&State) -> bool| members.as_ref().is_ok_and(|members| members.iter().all(test));
             if are_all(State::is_stopped) {
-                return;
+                return Some(());
             }
             if !are_all(|member| member.is_stopped() || member.is_stopping()) {
                 stopping_since = None;
                 pause = KILL_PAUSE_MAX.min(pause + pause / 2);
                 // The stop job of a member must not wait for another unit.
                 let unordered = ["stop", "--no-block", "--job-mode=ignore-dependencies"];
-                let Ok(_) = self.systemctl.call(&unordered, &self.members, wait);
+                self.systemctl.call(&unordered, &self.members, wait).ok()?.ok();
             } else if stopping_since.get_or_insert_with(Instant::now).elapsed() >= EXIT_TIMEOUT {
-                return;
+                return Some(());
             }
             // The control groups may be hidden from this process.
-            let Ok(_) = self.systemctl.call(&["kill", "--signal=KILL"], &self.killable(), wait);
+            self.systemctl.call(&["kill", "--signal=KILL"], &self.killable(), wait).ok()?.ok();
             if warned.elapsed() >= WARN_EVERY {
                 warned = Instant::now();
                 tracing::error!(
@@ -274,7 +297,7 @@ impl Unit {
             }
             let paused = Instant::now();
             while paused.elapsed() < pause {
-                let Ok(()) = wait(STATE_POLL);
+                wait(STATE_POLL).ok()?;
             }
         }
     }
@@ -290,6 +313,7 @@ impl Unit {
             named.extend(members.first().map(|first| first.id().to_owned()));
             members.retain(|member| named.contains(member.id()) || !member.is_stopped());
             self.members = members.iter().map(|member| member.id().to_owned()).collect();
+            self.are_commands_guarded = members.iter().all(|member| self.drop_in.guards_commands_of(member));
             members
         }))
     }

@@ -12,7 +12,7 @@ pub(super) const PROPERTIES: &str = "--property=Id,LoadState,ActiveState,SubStat
     NRestarts,ConditionResult,ConditionTimestampMonotonic,InactiveExitTimestampMonotonic,DropInPaths,\
     NeedDaemonReload,ConsistsOf,BoundBy,PropagatesStopTo,TriggeredBy,Triggers,\
     Wants,Requires,BindsTo,Upholds,WantedBy,PartOf,StopPropagatedFrom,RequiredBy,RequisiteOf,Before,\
-    InactiveEnterTimestampMonotonic,ActiveExitTimestampMonotonic,What,Documentation";
+    InactiveEnterTimestampMonotonic,ActiveExitTimestampMonotonic,What,Documentation,EnvironmentFiles";
 /// The units that stop with a unit, and those that can start it.
 pub(super) const MEMBERS: &[&str] = &["ConsistsOf", "BoundBy", "PropagatesStopTo", "TriggeredBy"];
 /// All units that systemd stops with a unit.

@@ -260,6 +260,36 @@ fn members_are_killed_without_systemd_the_supervisor_or_the_daemon() {
 }
 
 #[test]
+fn a_new_daemon_does_not_wait_for_systemd_which_then_runs_no_command_of_the_killed_unit() {
+    let note = "test -e /run/lunfs/units/server.owner || touch /run/stray";
+    let server = format!("[Service]\nEnvironmentFile=-DIR/env\nExecStart=/bin/sh -c '{note}; exec sleep 600'\n");
+    let (_watchdog, cluster) = booted("unit-busy", 1, "dead_after=120", &[(SERVER, &server)]);
+    let bash = |script: &str| cluster.run(0, &["bash", "-ec", script, &cluster.dir()]);
+    add(&cluster, "server", &[]);
+    replace_server(&cluster, 0, |_| {
+        let manager = cluster.manager(0);
+        signal(manager, Signal::STOP);
+        signal(cluster.daemon(0), Signal::KILL);
+        let created = bash(r#"timeout -s KILL 40 touch "$0/env"; lunfs sync "$0""#);
+        let left = cluster.processes(0, SERVER);
+        signal(manager, Signal::CONT);
+        assert!(created.status == 0 && left.is_empty(), "{left:?}: {}", created.text());
+    });
+    // This start passes the condition on the owner file, and then waits for the next daemon to read its environment.
+    replace_server(&cluster, 0, |_| {
+        let daemon = cluster.daemon(0);
+        signal(daemon, Signal::STOP);
+        std::thread::scope(|scope| {
+            scope.spawn(|| cluster.run(0, &["systemctl", "restart", SERVER]));
+            await_blocked_manager(&cluster);
+            signal(daemon, Signal::KILL);
+        });
+    });
+    assert_eq!(bash("test -e /run/stray").status, 1, "the server has started without a supervisor");
+    cluster.end();
+}
+
+#[test]
 fn a_new_daemon_restarts_the_harmed_units_that_need_the_mount_and_status_lists_the_others() {
     lunfs_tests::need::uncommitted_changes();
     let needing =
