@@ -38,6 +38,8 @@ pub struct Symptoms {
     pub keeps_last_scrub: bool,
     /// The systemd services that need the mount, have stopped since its last daemon failed, and do not run again.
     pub stopped_units: Vec<String>,
+    /// The number of further such services, for which the reply has no room.
+    pub stopped_units_omitted: usize,
 }
 
 /// The calls that a node has shipped to the holder of a glock, and that have ended.

@@ -322,8 +322,7 @@ impl ControlServer {
         symptoms.last_scrub = last_scrub.flatten();
         symptoms.event_program = self.runner_file.as_deref().map(program::state);
         symptoms.lacks_guardian = self.tracker.is_some() && !self.guardian.upgrade().is_some_and(|it| it.is_running());
-        let stopped_units = std::fs::read_to_string(&self.stopped_units).unwrap_or_default();
-        symptoms.stopped_units = stopped_units.lines().map(str::to_owned).collect();
+        super::dependents::report(&self.stopped_units, &mut symptoms);
         symptoms.keeps_last_scrub = self.roster.is_some();
         symptoms
     }

@@ -56,7 +56,10 @@ pub(crate) fn describe(symptoms: &Symptoms, place: &str, is_blocked: bool) -> Ve
         );
     }
     if !symptoms.stopped_units.is_empty() {
-        let units = Vec::from_iter(symptoms.stopped_units.iter().map(|unit| escape(unit.as_bytes()))).join(" ");
+        let mut units = Vec::from_iter(symptoms.stopped_units.iter().map(|unit| escape(unit.as_bytes()))).join(" ");
+        if symptoms.stopped_units_omitted > 0 {
+            units += &format!(" and {} more, which /run/lunfs/*.stopped lists", symptoms.stopped_units_omitted);
+        }
         add(
             "systemd units have stopped",
             format!(

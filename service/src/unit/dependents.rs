@@ -1,5 +1,6 @@
 //! Starts the units that need a mount, after its disk was late or its daemon has failed. All functions block.
 
+use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::fs::{File, remove_file};
 use std::io::Write;
@@ -28,8 +29,8 @@ pub fn start_late_units(mount: &str) -> Result<(), String> {
         if units.first().is_some_and(|mount| mount.is_stopped() && mount.number("ActiveExitTimestampMonotonic") != 0) {
             return Ok(());
         }
-        units.retain(|it| it.number("InactiveExitTimestampMonotonic") == 0 && !it.was_skipped() && unit.is_enabled(it));
-        unit.run_job("start", &units)
+        units.retain(|it| it.number("InactiveExitTimestampMonotonic") == 0 && !it.was_skipped());
+        unit.run_job("start", &unit.enabled(units)?)
     };
     (1..ROUNDS).fold(round(), |result, _| {
         result.or_else(|_| {
@@ -48,28 +49,34 @@ pub fn restart_harmed_units(points: &[String], outage: Option<Duration>, list: &
     let began = outage.map_or(u64::MAX, |outage| ago(outage + NOTICE_DELAY_MAX));
     let has_stopped = |it: &State| it.is_stopped() && it.number("InactiveEnterTimestampMonotonic") >= began;
     // With KillMode=process, a refused process outlives each restart.
-    let mut restarted = Vec::new();
-    for round in 1.. {
-        let Ok(listed) = std::fs::read_to_string(list) else { return };
-        let listed = Vec::from_iter(listed.lines().map(str::to_owned));
+    let mut restarted = BTreeSet::new();
+    // Only a search that systemd has answered counts, or a busy systemd would leave the units down.
+    let mut rounds = 0;
+    while let Ok(listed) = std::fs::read_to_string(list) {
+        let listed = BTreeSet::from_iter(listed.lines().map(str::to_owned));
         // systemctl takes a path for the name of its mount unit.
-        let result = unit.dependents([points, &listed].concat()).and_then(|mut units| {
+        let result = unit.dependents(points.iter().chain(&listed).cloned().collect()).and_then(|mut units| {
             // A job must not run a second time, and a service of lunfs has a supervisor.
             units.retain(|it| it.is_service() && it.get("Type") != "oneshot" && !drop_in::is_confined(it));
-            let is_listed = |it: &&State| has_stopped(it) || it.is_stopped() && listed.iter().any(|id| id == it.id());
+            let is_listed = |it: &&State| has_stopped(it) || it.is_stopped() && listed.contains(it.id());
             let text: String = units.iter().filter(is_listed).map(|it| format!("{}\n", it.id())).collect();
-            let written = if round > ROUNDS && text.is_empty() { remove_file(list) } else { overwrite(list, &text) };
-            let refused = refused();
-            units.retain(|it| {
+            if rounds >= ROUNDS {
+                let written = if text.is_empty() { remove_file(list) } else { overwrite(list, &text) };
+                return written.map_err(|error| error.to_string());
+            }
+            let written = overwrite(list, &text);
+            let refused = BTreeSet::from_iter(refused());
+            let (mut failed, mut harmed): (Vec<State>, Vec<State>) = units.into_iter().partition(State::is_stopped);
+            harmed.retain(|it| {
                 let is_refused = it.processes().iter().any(|pid| refused.contains(&pid.as_raw_pid().cast_unsigned()));
-                let is_harmed =
-                    is_refused && !it.is_stopped() && !it.has_job() && !restarted.contains(&it.id().to_owned());
-                // An operator's stop of a blocked service ends in a timeout.
-                let has_failed = it.has_failed() && has_stopped(it) && it.get("Result") != "timeout";
-                round <= ROUNDS && (is_harmed || has_failed && unit.is_enabled(it))
+                is_refused && !it.has_job() && !restarted.contains(it.id())
             });
-            unit.run_job("restart", &units)?;
-            restarted.extend(units.iter().map(|it| it.id().to_owned()));
+            // An operator's stop of a blocked service ends in a timeout.
+            failed.retain(|it| it.has_failed() && has_stopped(it) && it.get("Result") != "timeout");
+            harmed.extend(unit.enabled(failed)?);
+            rounds += 1;
+            unit.run_job("restart", &harmed)?;
+            restarted.extend(harmed.iter().map(|it| it.id().to_owned()));
             written.map_err(|error| error.to_string())
         });
         if let Err(error) = result {
@@ -107,10 +114,16 @@ impl Unit {
         units
     }
 
-    /// Whether a running unit wants `unit`. Any other may belong to a cluster manager that has started it elsewhere.
-    fn is_enabled(&self, unit: &State) -> bool {
-        let Ok(parents) = self.search(unit.units(&["WantedBy", "RequiredBy"]), |_| Vec::new(), &mut sleep);
-        parents.is_ok_and(|parents| parents.iter().any(|it| !it.is_stopped() && !it.id().ends_with(".device")))
+    /// Those of `units` that a running unit wants. Any other may belong to a cluster manager that has started it
+    /// elsewhere.
+    fn enabled(&self, mut units: Vec<State>) -> Result<Vec<State>, String> {
+        let parents_of = |unit: &State| unit.units(&["WantedBy", "RequiredBy"]);
+        let parents = BTreeSet::from_iter(units.iter().flat_map(parents_of));
+        let Ok(parents) = self.systemctl.show(&Vec::from_iter(parents), &mut sleep);
+        let running = parents?.into_iter().filter(|it| !it.is_stopped() && !it.id().ends_with(".device"));
+        let running = BTreeSet::from_iter(running.map(|it| it.id().to_owned()));
+        units.retain(|unit| parents_of(unit).iter().any(|parent| running.contains(parent)));
+        Ok(units)
     }
 
     fn run_job(&self, job: &str, units: &[State]) -> Result<(), String> {

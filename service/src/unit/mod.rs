@@ -28,7 +28,7 @@ pub(crate) use self::watch::Watch;
 use crate::cgroup::{self, EXIT_TIMEOUT};
 use crate::clock::monotonic_micros;
 
-/// A search ends at this number of units, and a unit with that many members is refused.
+/// A unit with this many members is refused, because the supervisor examines them all each second.
 const MEMBERS_MAX: usize = 128;
 const STATE_POLL: Duration = Duration::from_millis(50);
 const KILL_PAUSE_MAX: Duration = Duration::from_secs(1);
@@ -318,7 +318,8 @@ impl Unit {
         }))
     }
 
-    /// The states of the units `next`, followed by those of the units that `related` leads to.
+    /// The states of the units `next`, followed by those of all units that `related` leads to. systemd limits the number
+    /// of its units, so the search needs no limit of its own.
     fn search<E>(
         &self,
         mut next: Vec<String>,
@@ -326,6 +327,8 @@ impl Unit {
         wait: Wait<'_, E>,
     ) -> SystemctlResult<Vec<State>, E> {
         let mut found = Vec::<State>::new();
+        // A name in `seen` can be an alias or a path.
+        let mut ids = BTreeSet::new();
         let mut seen = BTreeSet::from_iter(next.iter().cloned());
         while !next.is_empty() {
             let states = match self.systemctl.show(&std::mem::take(&mut next), wait)? {
@@ -333,12 +336,8 @@ impl Unit {
                 Err(error) => return Ok(Err(error)),
             };
             for state in states {
-                if !found.iter().any(|known| known.id() == state.id()) {
-                    next.extend(
-                        related(&state)
-                            .into_iter()
-                            .filter(|name| seen.len() <= MEMBERS_MAX && seen.insert(name.clone())),
-                    );
+                if ids.insert(state.id().to_owned()) {
+                    next.extend(related(&state).into_iter().filter(|name| seen.insert(name.clone())));
                     found.push(state);
                 }
             }

@@ -15,7 +15,10 @@ const QUERY_TIMEOUT: Duration = Duration::from_secs(10);
 /// Reloading the configuration of a busy host takes seconds.
 const RELOAD_TIMEOUT: Duration = Duration::from_secs(90);
 const POLL: Duration = Duration::from_millis(5);
-const OUTPUT_MAX_BYTES: usize = 1 << 20;
+/// systemctl asks for one unit after another, so this many stay far within [`QUERY_TIMEOUT`].
+const UNITS_PER_QUERY: usize = 64;
+/// A mount lists each dependent twice. This holds that for the 131,072 units that systemd allows, with 120 bytes a name.
+const OUTPUT_MAX_BYTES: usize = 32 << 20;
 const SYSTEM_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
 /// The daemon's `PATH`, followed by the system's directories.
@@ -51,10 +54,14 @@ impl Systemctl {
 
     /// The state of each unit, in the order of `units`.
     pub(super) fn show<E>(&self, units: &[String], wait: Wait<'_, E>) -> SystemctlResult<Vec<State>, E> {
-        Ok(self.call(&["show", PROPERTIES], units, wait)?.and_then(|text| {
-            let states = State::parse_all(&text);
-            if states.len() == units.len() { Ok(states) } else { Err("systemctl show omitted a unit".to_owned()) }
-        }))
+        let mut states = Vec::new();
+        for batch in units.chunks(UNITS_PER_QUERY) {
+            match self.call(&["show", PROPERTIES], batch, wait)? {
+                Ok(text) => states.extend(State::parse_all(&text)),
+                Err(error) => return Ok(Err(error)),
+            }
+        }
+        Ok(if states.len() == units.len() { Ok(states) } else { Err("systemctl show omitted a unit".to_owned()) })
     }
 
     pub(super) fn reload<E>(&self, wait: Wait<'_, E>) -> SystemctlResult<String, E> {
@@ -91,6 +98,10 @@ impl Systemctl {
             let status = child.try_wait();
             read_available(child.stdout.as_mut(), &mut stdout);
             read_available(child.stderr.as_mut(), &mut stderr);
+            if stdout.len() >= OUTPUT_MAX_BYTES {
+                child.kill().and_then(|()| child.wait()).ok();
+                return Ok(Err(format!("systemctl printed more than {} MiB", OUTPUT_MAX_BYTES >> 20)));
+            }
             if let Ok(Some(status)) = status {
                 let stdout = String::from_utf8_lossy(&stdout);
                 let stderr = String::from_utf8_lossy(&stderr);

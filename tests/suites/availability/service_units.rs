@@ -325,3 +325,19 @@ fn a_new_daemon_restarts_the_harmed_units_that_need_the_mount_and_status_lists_t
     cluster.run(0, &["systemctl", "stop", "writer"]).ok();
     cluster.end();
 }
+
+#[test]
+fn a_new_daemon_restarts_the_harmed_units_among_hundreds_of_dependents() {
+    // The sites need no process. The server is found only through the last of them.
+    let site = "[Unit]\nRequiresMountsFor=DIR\n[Service]\nType=oneshot\nRemainAfterExit=yes\nExecStop=/bin/true\n";
+    let sites = Vec::from_iter((0..200).map(|number| format!("site@{number}.service")));
+    let all = format!("[Unit]\nWants=server.service {}\n", sites.join(" "));
+    let server = format!("[Unit]\nRequires=site@199.service\n{SLEEP}");
+    let units = [("site@.service", site), ("all.target", &all), (SERVER, &server)];
+    let (_watchdog, cluster) = booted("unit-many", 1, "", &units);
+    cluster.run(0, &["systemctl", "start", "all.target"]).ok();
+    let old = cluster.processes(0, SERVER)[0];
+    [old, cluster.daemon(0)].into_iter().for_each(|process| signal(process, Signal::KILL));
+    until("the server runs again", WAIT_MAX, || cluster.processes(0, SERVER).first().is_some_and(|new| *new != old));
+    cluster.end();
+}
