@@ -63,7 +63,13 @@ impl Unit {
     pub(crate) fn find(name: &str, mount: &Path) -> Option<Self> {
         let systemctl = Systemctl::find(mount)?;
         let drop_in = DropIn::new(name, mount);
-        Some(Self { systemctl, drop_in, name: name.to_owned(), members: vec![name.to_owned()], are_commands_guarded: false })
+        Some(Self {
+            systemctl,
+            drop_in,
+            name: name.to_owned(),
+            members: vec![name.to_owned()],
+            are_commands_guarded: false,
+        })
     }
 
     /// Returns the units of `mount` that are not among `units` to the operator's control. Blocks.

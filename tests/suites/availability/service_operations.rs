@@ -275,6 +275,20 @@ fn a_restart_fails_if_the_service_comes_back_on_another_node() {
 }
 
 #[test]
+fn a_restart_fails_if_the_program_ends_in_its_first_seconds_although_the_next_start_succeeds() {
+    let site = Site::new("service-restart-dies", 2);
+    let delay = site.cluster.path("delay").display().to_string();
+    let script = r#"[ -e "$0" ] || exec sleep 600; time=$(cat "$0"); rm "$0"; sleep "$time"; exit 3"#;
+    site.cluster.command("add", 0, &["app", "--nodes", "node0", "--", "sh", "-c", script, &delay]).ok();
+    for (node, seconds) in [(0, "0"), (1, "1")] {
+        std::fs::write(&delay, seconds).unwrap();
+        let message = site.cluster.command("restart", node, &["app"]).status_is(&[1]).stderr;
+        assert!(message.contains("on node0, the program exited"), "{seconds}: {message}");
+    }
+    site.cluster.end();
+}
+
+#[test]
 fn a_mistyped_setting_stops_no_service() {
     let site = Site::new("service-typo", 2);
     site.apply(&(site.table("db", "nodes = 'node0'") + &site.table("idle", "enabled = false")), &[]).ok();

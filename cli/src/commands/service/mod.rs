@@ -72,7 +72,7 @@ enum Action {
     Disable(Named),
     /// Stop a service and start it again on the same node, with the services that start after it
     ///
-    /// The exit status is 1 unless they all run on that node again.
+    /// The exit status is 1 unless they all run on that node again, and none fails in its first 3 s.
     Restart(Named),
     /// Leave a running service to the operator, who can then stop and start its unit on the owner
     ///
@@ -232,7 +232,7 @@ impl Named {
                     );
                 }
                 if let Some(before) = &before_restart {
-                    wait::require_return(before, &overview, &self.name)?;
+                    wait::watch_restart(daemon, before, &overview, &self.name)?;
                 }
                 wait::report_problems(daemon, &overview, &[&self.name])?;
                 (report::shown_state(item), report::node(&item.report))

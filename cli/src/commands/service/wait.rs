@@ -16,6 +16,8 @@ const NEW_CHECK_TIMEOUT: Duration = Duration::from_secs(11);
 /// How long to wait for an unresponsive node, which may be running the service. By then it has replied or has been
 /// evicted.
 const UNRESPONSIVE_MAX: Duration = Duration::from_secs(15);
+/// How long a restarted service must keep running: 3 s, and the second in which a supervisor notices the end of a unit.
+const PROBATION: Duration = Duration::from_secs(4);
 const POLL: Duration = Duration::from_millis(50);
 /// How long a service must stay without an owner or a target node before the wait ends, because the nodes report at
 /// different times.
@@ -37,9 +39,26 @@ pub(crate) fn until_placed(daemon: &Daemon, names: &[&String]) -> anyhow::Result
     Ok(overview)
 }
 
-/// Fails unless the service called `name` runs after its restart, on the node that had it `before`. The same holds for
-/// the services of its group that were running.
-pub(super) fn require_return(before: &Overview, after: &Overview, name: &str) -> anyhow::Result<()> {
+/// Fails unless the service called `name` runs `after` its restart on the node that had it `before`, and keeps running
+/// there for [`PROBATION`]. The same holds for the services of its group that were running.
+pub(super) fn watch_restart(daemon: &Daemon, before: &Overview, after: &Overview, name: &str) -> anyhow::Result<()> {
+    require_return(before, after, name)?;
+    let returned = Instant::now();
+    loop {
+        std::thread::sleep(POLL);
+        let is_last = returned.elapsed() >= PROBATION;
+        let now = client::fetch(daemon)?;
+        if is_last {
+            return require_return(before, &now, name);
+        }
+        // A lock recovery can lose the owner's reply.
+        if now.services.iter().all(|item| item.report.unresponsive.is_empty()) {
+            require_return(before, &now, name)?;
+        }
+    }
+}
+
+fn require_return(before: &Overview, after: &Overview, name: &str) -> anyhow::Result<()> {
     let Some(named) = report::find(before, name) else { return Ok(()) };
     let ran_with_it = |item: &&Item| {
         *item != named && item.start_order.0 == named.start_order.0 && item.report.phase == Phase::Running
@@ -48,12 +67,17 @@ pub(super) fn require_return(before: &Overview, after: &Overview, name: &str) ->
         let name = &old.report.service.definition.name;
         let new = report::find(after, name).with_context(|| format!("service {name} was removed meanwhile"))?;
         let owner = report::node(&old.report);
-        if new.report.phase == Phase::Running && (owner.is_none() || new.report.node == old.report.node) {
+        // A failed program starts again, so its phase alone can look right. A restart clears only the failures of the
+        // named service.
+        let failure = new.report.last_failure.as_ref().filter(|_| old == named || old.report.last_failure.is_none());
+        let is_in_place = owner.is_none() || new.report.node == old.report.node;
+        if new.report.phase == Phase::Running && is_in_place && failure.is_none() {
             continue;
         }
         let on = |node: Option<String>| node.map(|node| format!(" on {node}")).unwrap_or_default();
         let state = report::shown_state(new);
-        let causes: String = report::failures(new).iter().map(|failure| format!("; {failure}")).collect();
+        let causes = report::failures(new).into_iter().chain(failure.map(report::describe));
+        let causes: String = causes.map(|cause| format!("; {cause}")).collect();
         bail!(
             "service {name} did not come back{}{causes}. It is {state}{}; see 'lunfs status'",
             on(owner),
