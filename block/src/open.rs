@@ -120,6 +120,19 @@ pub enum OpenError {
         /// The path to open.
         path: PathBuf,
     },
+    /// A write would change the identity by which a Hyper-V checkpoint refers to this file.
+    #[error(
+        "{}: is the parent of the Hyper-V checkpoint {}, which a write would invalidate; merge the checkpoint \
+         (Merge-VHD), move that file away if it is unrelated, or mount with -o ro",
+        path.display(),
+        checkpoint.display()
+    )]
+    HasCheckpoint {
+        /// The path to open.
+        path: PathBuf,
+        /// The checkpoint's file.
+        checkpoint: PathBuf,
+    },
     /// A .vhdx file that cannot be used.
     #[error("{}: cannot open the VHDX image", path.display())]
     Vhdx {
@@ -320,6 +333,12 @@ fn open_file(
     let is_vhdx = start == vhdx::SIGNATURE;
     if !is_vhdx && path.extension().is_some_and(|extension| extension.eq_ignore_ascii_case("vhdx")) {
         return Err(OpenError::NotVhdx { path: path.to_owned() });
+    }
+    if is_vhdx
+        && !options.read_only
+        && let Some(checkpoint) = vhdx::checkpoint_of(path)
+    {
+        return Err(OpenError::HasCheckpoint { path: path.to_owned(), checkpoint });
     }
 
     let is_cached = cache == FileCache::Used || !try_enable_direct_io(&fd);

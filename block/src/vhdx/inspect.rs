@@ -1,7 +1,7 @@
 //! Facts about a VHDX file that need no open device.
 
 use std::fs::File;
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -47,5 +47,19 @@ pub fn checkpoint_of(path: &Path) -> Option<PathBuf> {
     siblings
         .filter(|sibling| sibling.extension().is_some_and(|extension| extension.eq_ignore_ascii_case("avhdx")))
         .filter(|sibling| sibling.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(&prefix)))
+        .filter(|sibling| named_parent(sibling).is_none_or(|parent| is_same_file(&parent, &path)))
         .min()
+}
+
+/// The file `NAME.vhdx` beside the checkpoint `NAME_GUID.avhdx`, if it exists. `NAME` may contain underscores, so the
+/// checkpoint of `disk_2.vhdx` also has the prefix of those of `disk.vhdx`.
+fn named_parent(checkpoint: &Path) -> Option<PathBuf> {
+    let (name, _) = checkpoint.file_stem()?.to_str()?.rsplit_once('_')?;
+    checkpoint.with_file_name(format!("{name}.vhdx")).canonicalize().ok()
+}
+
+/// Names cannot decide this, because the filesystems of Windows ignore their case.
+fn is_same_file(one: &Path, other: &Path) -> bool {
+    let identity = |path: &Path| path.metadata().ok().map(|file| (file.dev(), file.ino()));
+    identity(one) == identity(other)
 }

@@ -19,13 +19,12 @@ pub(super) fn has_live_nodes(path: &Path) -> Result<bool, MountError> {
     }
 }
 
-/// The warning to give if the file appears to be the parent of a checkpoint.
+/// The warning for a read-only mount of the parent of a checkpoint. [`block::open`] refuses a writable one.
 pub(super) fn checkpoint_warning(path: &Path, read_only: bool) -> Option<String> {
-    let checkpoint = is_vhdx(path).then(|| checkpoint_of(path))??;
-    let consequence = if read_only {
-        "this mount shows the volume as it was before the checkpoint"
-    } else {
-        "writing to the parent invalidates the checkpoint; merge it in Hyper-V first, or mount with -o ro"
-    };
-    Some(format!("{} appears to have a Hyper-V checkpoint ({}): {consequence}", path.display(), checkpoint.display()))
+    let checkpoint = (read_only && is_vhdx(path)).then(|| checkpoint_of(path))??;
+    Some(format!(
+        "{} appears to have a Hyper-V checkpoint ({}): this mount shows the volume as it was before the checkpoint",
+        path.display(),
+        checkpoint.display()
+    ))
 }

@@ -100,15 +100,42 @@ fn a_read_only_vhdx_mount_joins_the_cluster_when_a_writer_mounts() {
 }
 
 #[test]
-fn checkpoints_are_reported_and_vhd_sets_refused() {
+fn no_command_writes_to_the_parent_of_a_checkpoint_or_to_a_vhd_set() {
     let (_watchdog, scratch) = begin("vhdx-checkpoint");
     let (volume, dir) = (vhdx(&scratch), scratch.path("a"));
-    let dry_run = |image: &Path| run(binary_named("mount.lunfs"), ["-f".as_ref(), image, &dir]);
-    fs::write(scratch.path("disk2_0A1B.avhdx"), "").unwrap();
-    assert_eq!(dry_run(volume.image()).ok().stderr, "", "the checkpoint of another disk");
+    let _mounted = Guard::new(Leftover::Mount(dir.clone()));
+    let dry_run = |image: &Path| run(binary_named("mount.lunfs"), ["-f".as_ref(), "-oro".as_ref(), image, &dir]);
+    let lunfs = |words: &str| bash(&format!("\"$1\" {words}"), [need::lunfs(), volume.image(), &dir]);
+    for name in ["disk2_0A1B.avhdx", "disk_2.vhdx", "disk_2_0A1B.avhdx"] {
+        fs::write(scratch.path(name), "").unwrap();
+    }
+    assert_eq!(dry_run(volume.image()).ok().stderr, "", "the checkpoints of other disks");
+    lunfs("label $2 mine").ok();
+
     fs::write(scratch.path("disk_0A1B.avhdx"), "").unwrap();
-    let warning = dry_run(volume.image()).ok().stderr;
-    assert!(warning.contains("disk_0A1B.avhdx") && warning.contains("invalidates the checkpoint"), "{warning}");
+    let checksum = || run("cksum", [volume.image()]).ok().stdout;
+    let before = checksum();
+    for words in [
+        "mount $2 $3",
+        "mount -o single $2 $3",
+        "fsck -fy $2",
+        "label $2 other",
+        "uuid $2 random",
+        "journals $2 add",
+        "key rotate $2",
+        "fence set $2 reservation",
+        "adopt $2",
+        "release --to lock_nolock $2",
+        "mkfs -f $2",
+    ] {
+        let outcome = lunfs(words);
+        assert!(outcome.status != 0 && outcome.text().contains("disk_0A1B.avhdx"), "{words}: {}", outcome.text());
+    }
+    lunfs("fsck -n $2").ok();
+    assert!(lunfs("mount -o ro $2 $3").ok().stderr.contains("as it was before the checkpoint"));
+    assert_eq!(fs::read(dir.join("hello")).unwrap(), b"text");
+    lunfs("umount $3").ok();
+    assert_eq!(checksum(), before);
 
     fs::write(scratch.path("set.vhds"), vec![0; 1 << 20]).unwrap();
     let refusal = dry_run(&scratch.path("set.vhds")).status_is(&[32]).stderr;

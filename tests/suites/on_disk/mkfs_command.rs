@@ -489,7 +489,8 @@ fn vhd_sets_and_parents_of_checkpoints_are_refused() {
     assert!(mount_lunfs(&set, scratch.dir(), "single").status_is(&[32]).stderr.contains("VHD Sets"));
 
     std::fs::write(scratch.path("disk_0A1B.avhdx"), "").unwrap();
-    assert_protected(&disk, "parent disk of the checkpoint");
+    assert_protected(&disk, "parent of the Hyper-V checkpoint");
+    assert_refused(mkfs(&["-f"], &disk, None), "parent of the Hyper-V checkpoint");
 }
 
 #[test]

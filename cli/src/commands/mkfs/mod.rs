@@ -129,8 +129,6 @@ pub(super) fn existing_data(device: &Path, signatures: &[Signature], content: &C
         if !target::is_named_vhdx(device) {
             found.push("a VHDX image".to_owned());
         }
-        let checkpoint = vhdx::checkpoint_of(device);
-        found.extend(checkpoint.map(|file| format!("the parent disk of the checkpoint {}", file.display())));
     } else if found.is_empty() {
         found.extend(ordinary::content(device, can_ask()).map(str::to_owned));
     }
