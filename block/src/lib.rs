@@ -5,6 +5,7 @@
 //! * Reads may run through io_uring. Writes and discards are synchronous calls on threads of this process, because its
 //!   exit waits for those, which same-host fencing relies on. A process writes through Linux AIO only after it has
 //!   arranged that fencing waits for the end of its address space.
+//! * No device is opened for writing if it drops flushes, or if it is the parent of a checkpoint.
 //! * Overlapping writes in flight are not ordered. A caller that needs an order waits for the first write.
 
 #[doc(hidden)]
@@ -14,6 +15,7 @@ mod compat;
 pub mod completion;
 pub mod device;
 pub mod faulty;
+pub mod flushes;
 pub mod mem;
 mod memory;
 pub mod ofd;

@@ -11,6 +11,7 @@ use rustix::fs::OFlags;
 use rustix::io::Errno;
 
 use crate::device::{BUFFER_ALIGN_BYTES, BlockDevice, Geometry, IoBuf};
+use crate::flushes::{self, DroppedFlushes};
 use crate::raw::{Medium, RawDevice, RawFile};
 use crate::sys::{self, DirectIo};
 use crate::vhdx::{self, VhdxError};
@@ -113,6 +114,15 @@ pub enum OpenError {
         /// The operating system's error.
         #[source]
         source: io::Error,
+    },
+    /// Writes to the block device cannot be made durable.
+    #[error("{}: cannot open for writing (to read the volume, mount with -o single,norecovery)", path.display())]
+    DropsFlushes {
+        /// The path to open.
+        path: PathBuf,
+        /// The layer that drops them.
+        #[source]
+        source: DroppedFlushes,
     },
     /// The file is named .vhdx but lacks the VHDX signature.
     #[error("{}: named .vhdx but has no VHDX signature; rename it if it is a raw image", path.display())]
@@ -299,6 +309,9 @@ fn open_device(path: &Path, fd: OwnedFd, options: OpenOptions) -> Result<RawDevi
     let protected = sys::device_is_read_only(&fd).map_err(failed("querying the read-only flag"))?;
     if protected && !options.read_only {
         return Err(OpenError::ReadOnlyMedium { path: path.to_owned() });
+    }
+    if !options.read_only {
+        flushes::check(path).map_err(|source| OpenError::DropsFlushes { path: path.to_owned(), source })?;
     }
     let (logical, physical) = sys::device_sectors(&fd).map_err(failed("querying the sector size"))?;
     if !(512..=SECTOR_MAX_BYTES).contains(&logical) || !logical.is_power_of_two() {

@@ -149,20 +149,12 @@ async fn join(
     // A lease in the identity would set `dead_after` as well.
     let lease = identity.lease.filter(|_| plan.times.is_none());
     let identity = linux::Identity { ended: Some(ended), lease, ..identity };
-    // A daemon that replaces another one only reports the problem, because programs depend on the mount.
-    let needs_flushes = !fs_options.read_only && matches!(plan.role, DaemonRole::First);
-    let check_flushes = || if needs_flushes { identity.fencing.check_flushes() } else { Ok(()) };
-    check_flushes()?;
     let copies = copies::CopyCheck::before_joining(device, path, frontend.durable(), !fs_options.read_only).await?;
     let cluster_node = if plan.options.single {
         keep_out(device, &identity, fs_options, Some(frontend)).await?
     } else {
         Some(ClusterNode::join_as(Arc::clone(device), &identity, Some(frontend)).await?)
     };
-    // Registering with the disk may have revealed its write cache.
-    if let Err(error) = check_flushes() {
-        return leave_and_fail(cluster_node, error).await;
-    }
     if let Some(copies) = copies
         && let Err(error) = copies.after_joining().await
     {

@@ -178,13 +178,28 @@ impl ClusterNode {
         member::watch_handler(&cluster_node.member);
         cluster_node.member.use_keys(keys);
         tokio::spawn(cluster_node.member.clone().follow_keys());
-        fencer.maintain(&cluster_node.member);
+        Arc::clone(&fencer).maintain(&cluster_node.member);
         if !is_single_node {
             tokio::spawn(addresses::follow(cluster_node.member.clone(), identity.addresses.is_empty()));
         }
         let _reporting = waiting::report(&cluster_node.member, &cluster_node.core);
         let older = || cluster_node.member.inspect(|node| node.membership().older_members());
-        match cluster_node.admitted(identity.until_cancelled()).await {
+        // A reserved disk may reveal its write cache only when this node registers, which precedes any journal replay.
+        let reserver = fencer.reserver();
+        let stop = async {
+            tokio::select! {
+                () = identity.until_cancelled() => {}
+                () = reserver.until_flushes_are_lost() => {}
+            }
+        };
+        let admission = cluster_node.admitted(stop).await;
+        if let Some(problem) = reserver.lost_flushes() {
+            if admission.is_ok() {
+                cluster_node.leave(true).await;
+            }
+            return Err(MountError::failed(format!("cannot join the cluster: {problem}")));
+        }
+        match admission {
             Ok(()) => {}
             Err(JoinError::Refused(error)) => return Err(error),
             Err(JoinError::NoReply) if !keys.is_original() && !older().is_empty() => {

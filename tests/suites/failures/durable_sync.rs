@@ -211,7 +211,7 @@ fn a_killed_daemon_exits_although_it_is_the_last_process_of_its_mount_namespace(
 
 /// In this namespace, sysfs shows the device as a write-through map on a SCSI path that has a write cache.
 #[test]
-fn a_device_that_drops_flushes_is_mounted_only_for_reading() {
+fn nothing_writes_to_a_device_that_drops_flushes() {
     scenario(
         "drops-flushes",
         r#"
@@ -219,12 +219,28 @@ fn a_device_that_drops_flushes_is_mounted_only_for_reading() {
         mkdir -p slaves sdmock/queue; ln -s "$PWD/sdmock" slaves/; mount --bind slaves "$sysfs/slaves"
         echo "write back" > sdmock/queue/write_cache
         echo "write through" > mode; mount --bind mode "$sysfs/queue/write_cache"
-        if node a "$device" 2> said; then umount.lunfs a; false; fi
-        grep -q "does not flush it.*multipath -r" said
-        mount.lunfs "$device" "$PWD/a" -o ro,addr=127.0.0.1
+        mkdir a; before=$(cksum < "$image")
+        for words in "mount $device a" "mount -o ro $device a" "mount -o ro,single $device a" "fsck -fy $device" \
+            "label $device new" "journals $device add" "evict $device a --confirm-dead" "mkfs -f $device"; do
+            if lunfs $words > said 2>&1; then false; fi
+            grep -q "does not flush it.*multipath -r" said
+        done
+        lunfs fsck -n "$device"
+        mount.lunfs "$device" "$PWD/a" -o single,norecovery
         umount.lunfs a
+        test "$before" = "$(cksum < "$image")"
+
+        # A new daemon waits until the device is repaired.
         echo "write back" > mode
         node a "$device"
+        fill a/files; lunfs sync a
+        echo "write through" > mode
+        pid=$(daemon a); kill -KILL "$pid"
+        explained() { lunfs status a > said 2>&1 || true; grep -q "cannot open for writing.*does not flush it" said; }
+        eventually explained
+        echo "write back" > mode
+        eventually replaced a "$pid"
+        intact a/files
         umount.lunfs a
         "#,
     );

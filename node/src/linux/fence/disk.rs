@@ -4,6 +4,8 @@ use std::collections::BTreeSet;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
+use block::flushes::has_write_cache;
+
 /// The maximum depth of stacked devices; more than any real setup has.
 const DEPTH_MAX: usize = 8;
 /// A partition of up to this many sectors, 1 MiB, holds no data: an extended partition or a BIOS boot partition.
@@ -36,25 +38,6 @@ impl BackingDisk {
     /// The disk below a block device, or the reason why there is none that could be reserved.
     pub(super) fn below(device: &Path) -> Result<Self, String> {
         Self::in_sysfs(&sysfs_directory(device)?)
-    }
-
-    /// Whether the disk has a volatile cache, and the device on top of it, given by its sysfs directory, passes on no
-    /// flushes. The device mapper decides that when it loads a table.
-    pub(super) fn loses_flushes_of(&self, top: &Path) -> bool {
-        let top = top.parent().filter(|_| is_partition(top)).unwrap_or(top);
-        has_write_cache(top) == Some(false) && self.paths.iter().any(|path| has_write_cache(path) == Some(true))
-    }
-
-    /// The problem and its remedy, if `device` does not flush this disk's write cache.
-    pub(super) fn lost_flushes(&self, device: &Path) -> Option<String> {
-        self.loses_flushes_of(&sysfs_directory(device).ok()?).then(|| {
-            format!(
-                "The disk has a write cache, but {} does not flush it, so a power loss of the storage can lose synced \
-                 data. Reload the device and those below it, from the bottom: multipath -r, kpartx -u, lvchange \
-                 --refresh",
-                device.display()
-            )
-        })
     }
 
     fn in_sysfs(device: &Path) -> Result<Self, String> {
@@ -103,11 +86,6 @@ pub(super) fn sysfs_directory(device: &Path) -> Result<PathBuf, String> {
     let major = rustix::fs::major(metadata.rdev());
     let minor = rustix::fs::minor(metadata.rdev());
     std::fs::canonicalize(format!("/sys/dev/block/{major}:{minor}")).map_err(failed)
-}
-
-/// Whether the kernel sends flushes to a device.
-fn has_write_cache(device: &Path) -> Option<bool> {
-    text(&device.join("queue/write_cache")).map(|mode| mode == "write back")
 }
 
 /// Makes the kernel ask a SCSI path again whether the disk has a write cache, if it assumes none. Blocks.
@@ -271,19 +249,11 @@ mod tests {
     }
 
     #[test]
-    fn a_write_through_path_is_rescanned_and_a_map_that_drops_flushes_is_found() {
+    fn only_a_write_through_path_is_rescanned() {
         let sysfs = Sysfs::new();
         sysfs.stack("dm-0", "mpath-1", 10 * GIB, &["sda", "sdb"]);
-        ["sda", "sdb", "dm-0"]
-            .iter()
-            .for_each(|name| sysfs.write(&format!("{name}/queue/write_cache"), "write through"));
-        let loses_flushes = || sysfs.find("dm-0").unwrap().loses_flushes_of(&sysfs.path("dm-0"));
-        assert!(!loses_flushes());
+        sysfs.write("sda/queue/write_cache", "write through");
         sysfs.write("sdb/queue/write_cache", "write back");
-        assert!(loses_flushes());
-        sysfs.write("dm-0/queue/write_cache", "write back");
-        assert!(!loses_flushes());
-
         ["sda", "sdb"].iter().for_each(|name| redetect_write_cache(&sysfs.path(name)));
         assert!(sysfs.path("sda/device/rescan").exists() && !sysfs.path("sdb/device/rescan").exists());
     }

@@ -6,9 +6,6 @@ use std::time::Duration;
 
 use cluster::fence::agent::AgentFence;
 
-use super::disk::BackingDisk;
-use crate::error::MountError;
-
 /// Default limit for one action of a fence agent. Cloud agents wait up to 150 s for a machine to stop.
 pub(super) const AGENT_TIMEOUT: Duration = Duration::from_secs(300);
 /// The agent option that maps node names to plugs, in Pacemaker's syntax: `web:3;db:4`.
@@ -25,20 +22,6 @@ pub struct FencingOptions {
     pub watchdog: Option<Timer>,
     /// The block device from which the volume was opened. Without it there are no reservations.
     pub device: Option<PathBuf>,
-}
-
-impl FencingOptions {
-    /// Verifies that the device passes flushes on to the disk. A reserved disk may reveal its write cache only after
-    /// this node has joined, and a device-mapper device does not notice that.
-    ///
-    /// # Errors
-    /// It does not. The error has the remedy.
-    #[doc(hidden)]
-    pub fn check_flushes(&self) -> Result<(), MountError> {
-        let problem = self.device.as_deref().and_then(|device| BackingDisk::below(device).ok()?.lost_flushes(device));
-        let refusal = |problem| MountError::failed(format!("cannot mount for writing. {problem}"));
-        problem.map(refusal).map_or(Ok(()), Err)
-    }
 }
 
 /// A fencing method against nodes on other hosts, in addition to those of the volume's policy.

@@ -81,6 +81,8 @@ pub(in crate::linux) struct Reserver {
     key: AtomicU64,
     /// Held while this node registers.
     registering: tokio::sync::Mutex<()>,
+    /// Notified when a registration has made the kernel detect the write cache again.
+    redetected: tokio::sync::Notify,
     /// Held shared by each filesystem write in flight, and exclusively while a member registers a path.
     writes: Arc<tokio::sync::RwLock<()>>,
     /// The same for the cluster area. It is taken second, so heartbeats continue while filesystem writes drain.
@@ -109,6 +111,7 @@ impl Reserver {
             registration: Mutex::default(),
             key: AtomicU64::new(0),
             registering: tokio::sync::Mutex::default(),
+            redetected: tokio::sync::Notify::new(),
             writes: Arc::default(),
             area_writes: Arc::default(),
             is_barred: AtomicBool::new(false),
@@ -139,7 +142,17 @@ impl Reserver {
 
     /// The problem and its remedy, if the volume's device does not flush the disk's write cache.
     pub(in crate::linux) fn lost_flushes(&self) -> Option<String> {
-        self.disk.as_ref().ok()?.lost_flushes(self.device.as_ref()?)
+        Some(block::flushes::check(self.device.as_ref()?).err()?.to_string())
+    }
+
+    /// Returns once a registration has revealed a write cache that the volume's device does not flush.
+    pub(in crate::linux) async fn until_flushes_are_lost(&self) {
+        loop {
+            self.redetected.notified().await;
+            if self.lost_flushes().is_some() {
+                return;
+            }
+        }
     }
 
     /// Preempts the victim's key. Unless the disk has aborted the victim's writes, waits for them to drain and verifies
@@ -178,6 +191,7 @@ impl Reserver {
             Ok(())
         });
         redetected.await.ok();
+        self.redetected.notify_one();
         // The previous incarnation has no write in flight.
         self.is_barred.store(false, Ordering::Relaxed);
         result
