@@ -31,6 +31,7 @@ fn descriptor() -> NodeDescriptor {
         fences: Fences::RESERVATION.with(Fences::SAME_HOST),
         watchdog: Span::ms(6000),
         is_sole: false,
+        has_private_layer: false,
         protocols: Protocols::default(),
     }
 }

@@ -36,6 +36,7 @@ fn descriptor() -> NodeDescriptor {
         fences: Fences::RESERVATION,
         watchdog: Span::ms(6000),
         is_sole: false,
+        has_private_layer: false,
         protocols: Protocols { oldest: 1, newest: 2 },
     }
 }

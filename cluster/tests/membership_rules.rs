@@ -325,6 +325,27 @@ fn single_node_member_admits_no_node() {
 }
 
 #[test]
+fn hosts_exclude_each_other_if_either_has_a_private_layer() {
+    for private in [0, 1] {
+        let with_layer = |number| {
+            let mut config = config(number, Fences::default());
+            config.person.has_private_layer = number == private;
+            config
+        };
+        let mut script = Script::new();
+        let first = script.add(with_layer(0));
+        script.run_until("it bootstraps", |script| script.has_lease(first));
+        let late = script.add(with_layer(1));
+        let refusal = Output::PrivateLayer { beside: vec!["n0".to_owned()] };
+        script.run_until("it reports the member", |script| script.nodes[late].outputs.contains(&refusal));
+        script.run(20_000);
+        assert!(!script.has_lease(late) && script.has_lease(first));
+        script.handle(first, Input::Leave { clean: true });
+        script.run_until("it follows the first", |script| script.has_lease(late));
+    }
+}
+
+#[test]
 fn node_without_a_common_protocol_reports_it_and_does_not_join() {
     let with_protocols = |number, oldest, newest| {
         let mut config = config(number, Fences::default());

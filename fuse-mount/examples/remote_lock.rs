@@ -77,8 +77,14 @@ impl Node {
         let device = block::open(image, block::OpenOptions::default())?;
         let area = Area::open(device, &[]).await?;
         let events = Arc::new(EventSink::default());
-        let settings =
-            Settings { area, name: name.to_owned(), port: 0, addresses: vec![[127, 0, 0, 1].into()], is_sole: false };
+        let settings = Settings {
+            area,
+            name: name.to_owned(),
+            port: 0,
+            addresses: vec![[127, 0, 0, 1].into()],
+            is_sole: false,
+            has_private_layer: false,
+        };
         let client: Arc<dyn Client> = Arc::<EventSink>::clone(&events);
         Ok(Self { member: Member::join(settings, client)?, events })
     }

@@ -165,6 +165,16 @@ pub enum MountError {
         /// Its name.
         node: String,
     },
+    /// Nodes on other hosts have the volume mounted, and their device or this node's has a private layer.
+    #[error(
+        "the volume is mounted on {nodes}, and there or on this host its device has a layer that hosts cannot share, \
+         such as an MD mirror, a thin volume or a cache; 'lunfs doctor' names it. Unmount the volume there, or move it \
+         to a plain disk, partition or linear logical volume"
+    )]
+    PrivateLayer {
+        /// Their names.
+        nodes: String,
+    },
     /// Other nodes run a release that has no protocol version in common with this one.
     #[error(
         "the volume is mounted on {nodes} with an incompatible version of lunfs; install the same version on all \
@@ -388,6 +398,7 @@ impl MountError {
             | Self::NodesMayLive { .. }
             | Self::InUseElsewhere { .. }
             | Self::HadAlone { .. }
+            | Self::PrivateLayer { .. }
             | Self::OtherVersion { .. }
             | Self::NotAdmitted
             | Self::OutOfReach { .. }

@@ -61,8 +61,14 @@ async fn protocol_violation_disconnects_the_peer_and_the_member_stays() {
     let area = Area::create(device, SEAL, Lease::MIN, &[]).await.unwrap();
     let port = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap().local_addr().unwrap().port();
     let (sender, mut outputs) = unbounded_channel();
-    let settings =
-        Settings { area, name: "honest".to_owned(), port, addresses: vec![Ipv4Addr::LOCALHOST.into()], is_sole: false };
+    let settings = Settings {
+        area,
+        name: "honest".to_owned(),
+        port,
+        addresses: vec![Ipv4Addr::LOCALHOST.into()],
+        is_sole: false,
+        has_private_layer: false,
+    };
     let member = Member::join(settings, Arc::new(EventForwarder(sender))).unwrap();
     let me = wait_for_event(&mut outputs, |outputs| match outputs {
         Output::Membership(membership::Output::Joined { node, .. }) => Some(node::lock_node(*node)),
@@ -126,7 +132,8 @@ async fn join_blocking(thread: Option<&'static str>) -> (Member, mpsc::Sender<()
     let (release, released) = mpsc::channel();
     let client = BlockingClient { release: Mutex::new(Some(released)), thread, forwarder: EventForwarder(sender) };
     let addresses = vec![Ipv4Addr::LOCALHOST.into()];
-    let settings = Settings { area, name: "slow".to_owned(), port: 0, addresses, is_sole: false };
+    let settings =
+        Settings { area, name: "slow".to_owned(), port: 0, addresses, is_sole: false, has_private_layer: false };
     (Member::join(settings, Arc::new(client)).unwrap(), release, events)
 }
 

@@ -132,6 +132,9 @@ pub struct NodeDescriptor {
     pub watchdog: Span,
     /// Single-node mode: the node admits no other node, and no member admits it.
     pub is_sole: bool,
+    /// A layer below the node's device keeps state or data on its host, as an MD mirror or a thin volume does. 0.5.0
+    /// and earlier never set this.
+    pub has_private_layer: bool,
     /// The network protocol versions that the node supports.
     pub protocols: Protocols,
 }
@@ -160,7 +163,8 @@ pub(crate) struct RawNodeDescriptor {
     is_single_node: u8,
     oldest_protocol: u8,
     newest_protocol: u8,
-    pad: [u8; 2],
+    has_private_layer: u8,
+    pad: u8,
     name: [u8; NAME_BYTES_MAX],
     addresses: [RawAddress; ADDRESS_COUNT_MAX],
 }
@@ -179,8 +183,16 @@ impl NodeDescriptor {
             fences: Fences(0),
             watchdog: Span(0),
             is_sole: false,
+            has_private_layer: false,
             protocols: Protocols { oldest: 0, newest: 0 },
         }
+    }
+
+    /// Whether the nodes would corrupt the volume as members at the same time, because they run on different hosts and
+    /// either has a private layer.
+    #[must_use]
+    pub fn cannot_share_with(&self, other: &Self) -> bool {
+        (self.has_private_layer || other.has_private_layer) && self.host.boot != other.host.boot
     }
 
     /// Truncates a long name at a character boundary, and drops addresses beyond [`ADDRESS_COUNT_MAX`].
@@ -214,7 +226,8 @@ impl NodeDescriptor {
             is_single_node: self.is_sole.into(),
             oldest_protocol: self.protocols.oldest,
             newest_protocol: self.protocols.newest,
-            pad: [0; 2],
+            has_private_layer: self.has_private_layer.into(),
+            pad: 0,
             name,
             addresses,
         }
@@ -244,6 +257,7 @@ impl NodeDescriptor {
             fences: Fences(raw.fences),
             watchdog: Span::ms(u64::from(raw.watchdog_ms.get())),
             is_sole: raw.is_single_node != 0,
+            has_private_layer: raw.has_private_layer != 0,
             protocols: Protocols { oldest: raw.oldest_protocol, newest: raw.newest_protocol },
         })
     }

@@ -359,6 +359,12 @@ pub enum Output {
         /// Their names.
         by: Vec<String>,
     },
+    /// Nodes on other hosts have the volume mounted, and they or this node have a private layer. This node keeps trying
+    /// to join. Reported once per incarnation.
+    PrivateLayer {
+        /// Their names.
+        beside: Vec<String>,
+    },
     /// Other nodes have the volume mounted and share no protocol version with this node, which keeps trying to join.
     /// Reported once per incarnation.
     OtherVersion {

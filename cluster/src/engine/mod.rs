@@ -148,7 +148,7 @@ pub struct Engine {
     requested_lease: Option<Lease>,
     blocked: Vec<(NodeId, String)>,
     full: Option<io::Full>,
-    /// [`Output::Occupied`] or [`Output::OtherVersion`] was reported for this incarnation.
+    /// A conflict with the members, such as [`Output::Occupied`], was reported for this incarnation.
     has_reported_conflict: bool,
     proposal: membership::proposal::ProposalState,
     partition: partition::Partition,

@@ -189,6 +189,7 @@ impl Simulation {
                 self.schedule(now, Event::PollExit { machine, process: number, node, pid: descriptor.host.pid });
             }
             Output::Occupied { by } => self.log(|| format!("m{machine}: occupied by {by:?}")),
+            Output::PrivateLayer { beside } => self.log(|| format!("m{machine}: cannot share with {beside:?}")),
             Output::OtherVersion { of } => self.log(|| format!("m{machine}: does not understand {of:?}")),
             Output::Recover { victim } => self.recover(machine, number, victim),
             Output::Blocked { nodes } => {

@@ -94,6 +94,7 @@ impl Simulation {
                 fences,
                 watchdog: if self.mode == FenceMode::Watchdog { Span(WATCHDOG) } else { Span(0) },
                 is_sole: false,
+                has_private_layer: false,
                 protocols: Protocols::default(),
             },
             seed: self.rng.next_u64(),

@@ -16,10 +16,10 @@ use super::disk_gone::SysfsEntry;
 use super::fence::FencingOptions;
 use super::fence::reserve::ConflictRetry;
 use super::in_flight::NotedDevice;
-use super::layers::DeviceStack;
-use super::{clones, member, non_member, progress, reverts, waiting};
+use super::layers::{DeviceStack, PrivateLayer};
+use super::{clock, clones, member, non_member, progress, reverts, waiting};
 use crate::error::{MountError, REPAIR_NODE_PREFIX};
-use crate::runtime::member::Settings;
+use crate::runtime::member::{Member, Settings};
 use crate::runtime::{ClusterNode, Frontend, JoinError, Terms};
 
 /// The name, addresses and options with which this node joins. Unset values get defaults.
@@ -150,10 +150,11 @@ impl ClusterNode {
         // Peers wait for the daemon that replaces another one, so it skips each step that can be slow.
         let is_successor = terms.host.as_ref().is_some_and(|frontend| frontend.is_successor());
         let setup = if terms.host.is_some() { Some(fencing.prepare(&area, is_successor).await?) } else { None };
-        let is_new_shared_mount = terms.host.is_some() && !is_single_node && !is_successor;
-        if let Some(device) = fencing.device.clone().filter(|_| is_new_shared_mount) {
-            tokio::task::spawn_blocking(move || warn_of_private_layers(&device)).await.ok();
-        }
+        // A node in single-node mode excludes all other hosts anyway.
+        let has_private_layer = match fencing.device.clone().filter(|_| !is_single_node) {
+            Some(device) => tokio::task::spawn_blocking(move || find_private_layer(&device)).await.unwrap_or(true),
+            None => false,
+        };
         let addresses = match &identity.addresses {
             // A node in single-node mode has no peers.
             _ if is_single_node => Vec::new(),
@@ -161,7 +162,14 @@ impl ClusterNode {
             given => given.clone(),
         };
         let name = identity.name.clone().unwrap_or_else(host_name);
-        let settings = Settings { area: area.clone(), name, port: identity.port, addresses, is_sole: is_single_node };
+        let settings = Settings {
+            area: area.clone(),
+            name,
+            port: identity.port,
+            addresses,
+            is_sole: is_single_node,
+            has_private_layer,
+        };
         let host = clones::own_host(&settings).await?;
         reverts::refuse_beside_original(&area, host).await?;
         let (platform, fencer) =
@@ -221,7 +229,8 @@ impl ClusterNode {
             }
             Err(error) => tracing::debug!(%error, "cannot read the cluster key again"),
         }
-        if let Err(error) = clones::check_duplicates(&cluster_node.member, is_successor) {
+        let checked = clones::check_duplicates(&cluster_node.member, is_successor);
+        if let Err(error) = checked.and_then(|()| check_private_layers(&cluster_node.member)) {
             cluster_node.leave(true).await;
             return Err(error);
         }
@@ -259,11 +268,24 @@ pub(super) fn as_unknown_area(error: AreaError) -> Result<MountError, AreaError>
     }
 }
 
-/// Warns of each layer below `device` that hosts cannot share. Blocks.
-fn warn_of_private_layers(device: &Path) {
-    for layer in DeviceStack::of(device).iter().flat_map(DeviceStack::private_layers) {
+/// Warns of each layer below `device` that hosts may be unable to share, and returns whether that is certain for one.
+/// Blocks.
+fn find_private_layer(device: &Path) -> bool {
+    let layers = DeviceStack::of(device).map(|stack| stack.private_layers()).unwrap_or_default();
+    for layer in &layers {
         progress::warn(&format!("{layer} {}", layer.remedy()));
     }
+    layers.iter().any(PrivateLayer::is_identified)
+}
+
+/// Fails if a member on another host has admitted this node in spite of a private layer, as 0.5.0 and earlier do.
+fn check_private_layers(member: &Member) -> Result<(), MountError> {
+    let (nodes, nonce) =
+        member.inspect(|node| (node.membership().peer_statuses(clock::now()), node.membership().nonce()));
+    let Some(own) = nodes.iter().find(|node| node.node.nonce == nonce) else { return Ok(()) };
+    let others = nodes.iter().filter(|peer| peer.is_heard && own.person.cannot_share_with(&peer.person));
+    let names: Vec<&str> = others.map(|peer| peer.person.name.as_str()).collect();
+    if names.is_empty() { Ok(()) } else { Err(MountError::PrivateLayer { nodes: names.join(", ") }) }
 }
 
 fn host_name() -> String {

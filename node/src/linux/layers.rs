@@ -75,7 +75,7 @@ impl fmt::Display for PrivateLayer {
         match &self.kind {
             Some(kind) => write!(
                 f,
-                "{device} ({}) may keep state or data on this host, so mounts on several hosts can corrupt the volume.",
+                "{device} ({}) may keep state or data on this host, so only one host at a time can mount the volume.",
                 kind.escape_debug()
             ),
             None => {

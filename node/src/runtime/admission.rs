@@ -48,6 +48,7 @@ impl ClusterNode {
                 MountError::InUseElsewhere { nodes: nodes.join(", ") }
             }
             Phase::Refused(Obstacle::Occupied(nodes)) => MountError::HadAlone { node: nodes.join(", ") },
+            Phase::Refused(Obstacle::PrivateLayer(nodes)) => MountError::PrivateLayer { nodes: nodes.join(", ") },
             Phase::Refused(Obstacle::OtherVersion(nodes)) => MountError::OtherVersion { nodes: nodes.join(", ") },
             _ => MountError::NotAdmitted,
         }))

@@ -111,6 +111,7 @@ impl Core {
             }
             membership::Output::Blocked { nodes } => LifecycleEvent::Unfenced(self.confirm_dead(member, nodes)),
             membership::Output::Occupied { by } => LifecycleEvent::Refused(Obstacle::Occupied(by)),
+            membership::Output::PrivateLayer { beside } => LifecycleEvent::Refused(Obstacle::PrivateLayer(beside)),
             membership::Output::OtherVersion { of } => LifecycleEvent::Refused(Obstacle::OtherVersion(of)),
             membership::Output::Left { .. } => {
                 if member.inspect(|node| node.membership().is_disk_outdated()) {

@@ -58,6 +58,8 @@ impl Phase {
 pub(crate) enum Obstacle {
     /// They, or this node, want single-node mode.
     Occupied(Vec<String>),
+    /// They run on other hosts, and they or this node have a private layer.
+    PrivateLayer(Vec<String>),
     /// They have no protocol in common with this node.
     OtherVersion(Vec<String>),
 }

@@ -127,6 +127,7 @@ pub(super) async fn join(process: &Arc<Process>, host: Arc<dyn Frontend>) -> Res
         port: 0,
         addresses: vec![address_of(process.machine)],
         is_sole: false,
+        has_private_layer: false,
     };
     if let Some(durable) = host.durable()
         && !durable.is_on(&*path(false), &settings.area).await.map_err(|error| error.to_string())?

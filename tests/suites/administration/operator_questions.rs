@@ -207,3 +207,9 @@ fn every_node_knows_the_last_scrub_and_the_timer_skips_a_recent_one() {
 fn a_new_node_has_its_name_at_once_and_a_forgotten_one_leaves_nothing() {
     isolated("ask-nodes", include_str!("operator_questions/nodes.sh"));
 }
+
+#[test]
+fn a_private_layer_on_either_host_keeps_the_second_host_out() {
+    need::tools(&["losetup", "nsenter"]);
+    isolated("ask-private-layers", include_str!("operator_questions/private_layers.sh"));
+}

@@ -140,7 +140,8 @@ impl Engine {
         }
     }
 
-    /// Reports live members that this node cannot join, because of single-node mode or the lack of a common protocol.
+    /// Reports live members that this node cannot join, because of single-node mode, a private layer or the lack of a
+    /// common protocol.
     fn report_conflicts(&mut self) {
         if self.has_reported_conflict {
             return;
@@ -161,9 +162,12 @@ impl Engine {
                 .collect()
         };
         let by = named(&|descriptor| own.is_sole || descriptor.is_sole);
+        let beside = named(&|descriptor| own.cannot_share_with(descriptor));
         let of = named(&|descriptor| Protocols::in_common([own.protocols, descriptor.protocols]).is_none());
         let output = if !by.is_empty() {
             Output::Occupied { by }
+        } else if !beside.is_empty() {
+            Output::PrivateLayer { beside }
         } else if !of.is_empty() {
             Output::OtherVersion { of }
         } else {

@@ -4,7 +4,7 @@
 //! All members find the same evictions and admissions, so they take turns by rank. A change that only this node knows
 //! of is proposed at once.
 
-use crate::area::descriptor::Protocols;
+use crate::area::descriptor::{NodeDescriptor, Protocols};
 use crate::area::heartbeat::State;
 use crate::engine::{Engine, Phase};
 use crate::epoch::{Epoch, FencingConfirmation, MEMBER_COUNT_MAX, Victim};
@@ -232,8 +232,7 @@ impl Engine {
         let mut free = None;
         let mut admissions: Vec<NodeId> = Vec::new();
         let others = self.epoch.members.iter().filter_map(|node| self.view.descriptor_of(*node));
-        let mut protocols: Vec<Protocols> =
-            others.chain([&self.config.person]).map(|descriptor| descriptor.protocols).collect();
+        let mut members: Vec<&NodeDescriptor> = others.chain([&self.config.person]).collect();
         for (_, view) in self.view.join_requests() {
             let Some(request) = view.live(&self.view, times.disk_silent()) else { continue };
             let known = self.epoch.member_by_nonce(request.nonce).is_some()
@@ -245,11 +244,13 @@ impl Engine {
             if known || !fits || is_sole || admissions.len() >= capacity {
                 continue;
             }
-            protocols.push(request.person.protocols);
-            if Protocols::in_common(protocols.iter().copied()).is_none() {
-                protocols.pop();
+            let protocols = members.iter().map(|member| member.protocols).chain([request.person.protocols]);
+            if Protocols::in_common(protocols).is_none()
+                || members.iter().any(|member| member.cannot_share_with(&request.person))
+            {
                 continue;
             }
+            members.push(&request.person);
             let free = free.get_or_insert_with(|| self.slots_for_joining_nodes(now).into_iter());
             let Some(slot) = free.next() else { break };
             if let Some(generation) = self.next_generation(slot) {

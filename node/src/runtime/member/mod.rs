@@ -64,6 +64,8 @@ pub struct Settings {
     pub addresses: Vec<IpAddr>,
     /// The node joins in single-node mode.
     pub is_sole: bool,
+    /// The device has a layer that hosts cannot share, so all members must run on this host.
+    pub has_private_layer: bool,
 }
 
 /// The user of a member, which handles its events.
@@ -195,6 +197,7 @@ impl Member {
                 fences: Fences::default(),
                 watchdog: Span(0),
                 is_sole: settings.is_sole,
+                has_private_layer: settings.has_private_layer,
                 protocols: Protocols { oldest: *dlm::wire::VERSIONS.start(), newest: *dlm::wire::VERSIONS.end() },
             },
             seed,

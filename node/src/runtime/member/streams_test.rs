@@ -54,6 +54,7 @@ async fn peer_that_stops_reading_loses_its_stream_and_the_sender_stays() {
         port: 0,
         addresses: vec![Ipv4Addr::LOCALHOST.into()],
         is_sole: false,
+        has_private_layer: false,
     };
     let member = Member::join(settings, Arc::new(EventForwarder(sender))).unwrap();
     let me = loop {
@@ -131,7 +132,8 @@ async fn early_connection_of_a_new_incarnation_loses_no_stream() {
     let area = Area::create(Arc::new(MemDevice::new(256 << 20)), SEAL, Lease::MIN, &[]).await.unwrap();
     let (sender, mut outputs) = unbounded_channel();
     let addresses = vec![Ipv4Addr::LOCALHOST.into()];
-    let settings = Settings { area, name: "behind".to_owned(), port: 0, addresses, is_sole: false };
+    let settings =
+        Settings { area, name: "behind".to_owned(), port: 0, addresses, is_sole: false, has_private_layer: false };
     let member = Member::join(settings, Arc::new(EventForwarder(sender))).unwrap();
     let me = loop {
         if let Output::Membership(membership::Output::Joined { node, .. }) = outputs.recv().await.unwrap() {
