@@ -38,7 +38,7 @@ pub struct SameHostFence {
 pub fn host_of(pid: u32) -> io::Result<HostProcess> {
     let boot = proc::system("sys/kernel/random/boot_id")?;
     Ok(HostProcess {
-        machine: MachineId::read().mixed,
+        machine: MachineId::read().preferred(),
         boot: hex16(&boot),
         namespaces: namespaces(pid)?,
         start_time: start_time(pid)?,

@@ -20,14 +20,12 @@ const NEW_ID: &str = "rm /etc/machine-id && systemd-machine-id-setup";
 pub(super) async fn own_host(settings: &Settings) -> Result<HostProcess, MountError> {
     let host = host_of(std::process::id()).map_err(MountError::system("joining the cluster"))?;
     let id = MachineId::read();
-    if id.plain == id.mixed {
+    if id.plain == [0; 16] {
         return Ok(host);
     }
     let survey = settings.area.survey().await.map_err(|error| MountError::Area(error.into()))?;
-    let is_own = |descriptor: &NodeDescriptor| {
-        descriptor.name == settings.name && has_addresses(descriptor, &settings.addresses)
-    };
-    Ok(HostProcess { machine: choose(id, host.boot, &unrecovered(&survey), is_own), ..host })
+    let machine = choose(&id, host.boot, &settings.name, &settings.addresses, &unrecovered(&survey));
+    Ok(HostProcess { machine, ..host })
 }
 
 /// The members and victims of the latest epoch.
@@ -46,19 +44,34 @@ fn has_addresses(descriptor: &NodeDescriptor, own: &[IpAddr]) -> bool {
     own == published && own.iter().any(|address| !address.is_loopback())
 }
 
-/// Chooses the identity to publish. Nodes of earlier releases publish the plain one. This node does so too if all such
-/// nodes certainly ran on this machine, so that it can confirm their fencing: they have its boot ID, or `is_own` holds.
-fn choose(
-    id: MachineId,
-    boot: [u8; 16],
-    nodes: &[&NodeDescriptor],
-    is_own: impl Fn(&NodeDescriptor) -> bool,
-) -> [u8; 16] {
-    let mut plain = nodes.iter().filter(|node| node.host.machine == id.plain).peekable();
-    let continues = plain.peek().is_some()
-        && plain.all(|node| node.host.boot == boot || is_own(node))
-        && nodes.iter().all(|node| node.host.machine != id.mixed);
-    if continues { id.plain } else { id.mixed }
+/// Whether `descriptor` and this machine both have addresses, apart from loopback, and none in common.
+fn has_other_addresses(descriptor: &NodeDescriptor, own: &[IpAddr]) -> bool {
+    let routable = |address: &IpAddr| Some(address.to_canonical()).filter(|address| !address.is_loopback());
+    let own: BTreeSet<IpAddr> = own.iter().filter_map(routable).collect();
+    let published: BTreeSet<IpAddr> =
+        descriptor.addresses.iter().filter_map(|at| routable(&(*at.ip()).into())).collect();
+    !own.is_empty() && !published.is_empty() && own.is_disjoint(&published)
+}
+
+/// Chooses the identity to publish. Every member takes it as confirmation that the nodes with the same identity and
+/// another boot ID are dead. So this node continues an identity of the unrecovered `nodes` only if all that have it ran
+/// on this machine, and otherwise takes one that none of them has.
+fn choose(id: &MachineId, boot: [u8; 16], name: &str, addresses: &[IpAddr], nodes: &[&NodeDescriptor]) -> [u8; 16] {
+    let ran_here = |node: &NodeDescriptor| match node.host.machine {
+        _ if node.host.boot == boot => true,
+        // A clone may have static addresses, and a reboot may change dynamic ones, so the adapters take precedence.
+        machine if id.is_own_or_cloned(machine) => {
+            id.has_adapter_of(machine).unwrap_or_else(|| !has_other_addresses(node, addresses))
+        }
+        _ => node.name == name && has_addresses(node, addresses),
+    };
+    let in_use = || nodes.iter().map(|node| node.host.machine);
+    let candidates = in_use().filter(|machine| id.is_own_or_cloned(*machine));
+    candidates
+        .chain(in_use().filter(|machine| *machine == id.plain))
+        .chain([id.preferred()])
+        .find(|machine| nodes.iter().filter(|node| node.host.machine == *machine).all(|node| ran_here(node)))
+        .unwrap_or_else(|| id.tagged_by(&boot))
 }
 
 /// Refuses to join beside a running twin: another machine with the same identity. It must precede every write, because
@@ -117,22 +130,56 @@ mod tests {
 
     use super::*;
 
+    const BOOT: [u8; 16] = [9; 16];
+
+    fn address(host: u8) -> Ipv4Addr {
+        Ipv4Addr::new(192, 0, 2, host)
+    }
+
+    fn node(name: &str, machine: [u8; 16], boot: u8, host: u8) -> NodeDescriptor {
+        NodeDescriptor {
+            name: name.to_owned(),
+            addresses: vec![SocketAddrV6::new(address(host).to_ipv6_mapped(), 7450, 0, 0)],
+            host: HostProcess { machine, boot: [boot; 16], ..HostProcess::default() },
+            ..NodeDescriptor::default()
+        }
+    }
+
     #[test]
     fn the_plain_identity_is_kept_only_for_this_machines_own_nodes() {
         let id = MachineId::new([1; 16], [2; 16]);
-        let node = |name: &str, machine, boot| NodeDescriptor {
-            name: name.to_owned(),
-            host: HostProcess { machine, boot: [boot; 16], ..HostProcess::default() },
-            ..NodeDescriptor::default()
-        };
-        let chosen = |nodes: &[&NodeDescriptor]| choose(id, [9; 16], nodes, |descriptor| descriptor.name == "own");
-        let (crashed, twin) = (node("own", id.plain, 8), node("twin", id.plain, 7));
+        let chosen = |nodes: &[&NodeDescriptor]| choose(&id, BOOT, "own", &[address(1).into()], nodes);
+        let (crashed, twin) = (node("own", id.plain, 8, 1), node("twin", id.plain, 7, 1));
         assert_eq!(chosen(&[]), id.mixed);
-        assert_eq!(chosen(&[&crashed, &node("other", [5; 16], 5)]), id.plain);
-        assert_eq!(chosen(&[&node("local", id.plain, 9)]), id.plain);
+        assert_eq!(chosen(&[&crashed, &node("other", [5; 16], 5, 5)]), id.plain);
+        assert_eq!(chosen(&[&node("local", id.plain, 9, 1)]), id.plain);
         assert_eq!(chosen(&[&twin]), id.mixed);
         assert_eq!(chosen(&[&crashed, &twin]), id.mixed);
-        assert_eq!(chosen(&[&crashed, &node("own", id.mixed, 6)]), id.mixed);
+        assert_eq!(chosen(&[&crashed, &node("own", id.mixed, 6, 1)]), id.mixed);
+    }
+
+    #[test]
+    fn an_identity_is_continued_by_its_adapter_or_else_by_its_addresses() {
+        let id = |adapters: &str| {
+            MachineId::new([1; 16], [2; 16]).with_adapters(&adapters.chars().map(String::from).collect::<Vec<_>>())
+        };
+        // The earlier node had address 1.
+        for (earlier_adapters, adapters, hosts, continues) in [
+            ("a", "a", &[2][..], true),
+            ("a", "ba", &[1], true),
+            ("a", "b", &[1], false),
+            ("a", "", &[], true),
+            ("a", "", &[2], false),
+            ("", "a", &[2, 1], true),
+            ("", "a", &[2], false),
+            ("", "", &[1], true),
+            ("", "", &[2], false),
+        ] {
+            let earlier = node("web", id(earlier_adapters).preferred(), 8, 1);
+            let addresses: Vec<IpAddr> = hosts.iter().map(|host| address(*host).into()).collect();
+            let chosen = choose(&id(adapters), BOOT, "web", &addresses, &[&earlier]);
+            assert_eq!(chosen == earlier.host.machine, continues, "{earlier_adapters}, {adapters}, {hosts:?}");
+        }
     }
 
     #[test]

@@ -20,7 +20,8 @@ use serde_json::Value;
 
 const WAIT_MAX: Duration = Duration::from_secs(60);
 
-/// Gives a process the identity `$1` to `$4` (machine ID, product UUID, boot ID, uptime) in a private mount namespace.
+/// Gives a process the identity `$1` to `$5` (machine ID, product UUID, boot ID, uptime, network adapter) in a private
+/// mount namespace.
 const IMPERSONATE: &str = r#"set -e
     mount -t tmpfs none /sys/class
     mkdir -p /sys/class/dmi/id
@@ -29,7 +30,9 @@ const IMPERSONATE: &str = r#"set -e
     bind "$(printf %032x "$1")" /etc/machine-id
     bind "$(printf %032x "$3")" /proc/sys/kernel/random/boot_id
     bind "$4.00 0.00" /proc/uptime
-    shift 4
+    [ "$5" = 0 ] || (mkdir -p /sys/class/net/eth0/device; cd /sys/class/net/eth0
+        echo 1 > type; echo 2 > ifindex; echo 0 > addr_assign_type; echo "52:54:00:00:00:0$5" > address)
+    shift 5
     exec "$@""#;
 
 /// One boot of a machine.
@@ -41,10 +44,12 @@ struct Boot {
     product_uuid: u32,
     boot_id: u32,
     uptime_s: u32,
+    /// The end of the permanent address of its network adapter. 0: it has none.
+    adapter: u32,
 }
 
-const FIRST: Boot = Boot { host: 0, machine_id: 1, product_uuid: 1, boot_id: 1, uptime_s: 9000 };
-const SECOND: Boot = Boot { host: 1, machine_id: 2, product_uuid: 2, boot_id: 2, uptime_s: 9000 };
+const FIRST: Boot = Boot { host: 0, machine_id: 1, product_uuid: 1, boot_id: 1, uptime_s: 9000, adapter: 0 };
+const SECOND: Boot = Boot { host: 1, machine_id: 2, product_uuid: 2, boot_id: 2, uptime_s: 9000, adapter: 0 };
 
 /// Machines that share a volume. Their mounts are private and end with their processes.
 struct Machines {
@@ -71,7 +76,9 @@ impl Machines {
     fn lunfs(&self, boot: Boot) -> Command {
         let mut command = Command::new("unshare");
         command.args(["--mount", "--propagation", "private", "bash", "-c", IMPERSONATE, "bash"]);
-        command.args([boot.machine_id, boot.product_uuid, boot.boot_id, boot.uptime_s].map(|id| id.to_string()));
+        command.args(
+            [boot.machine_id, boot.product_uuid, boot.boot_id, boot.uptime_s, boot.adapter].map(|id| id.to_string()),
+        );
         command.arg(need::lunfs()).env("LUNFS_LOG", "info");
         command
     }
@@ -219,9 +226,25 @@ fn a_clone_does_not_take_over_from_its_paused_twin() {
 }
 
 #[test]
+fn a_clone_with_the_same_product_uuid_and_another_adapter_is_no_reboot() {
+    let machines = Machines::new("clone-adapter", 2);
+    let first = Boot { adapter: 1, ..FIRST };
+    let mut original = machines.mount(first, "web");
+    original.pause();
+    let clone = machines.start_mount(Boot { boot_id: 2, adapter: 2, ..first }, "foreground,node=web");
+    let outcome = |line: &String| line.contains("joined the cluster") || line.contains("cannot be fenced");
+    clone.wait_until("it has joined or failed", |lines| lines.iter().any(outcome));
+    assert!(!clone.lines().iter().any(|line| line.contains("joined the cluster")), "{:#?}", clone.lines());
+    // The real next boot is recognised even with another address.
+    original.kill();
+    machines.mount(Boot { host: 1, boot_id: 3, ..first }, "web");
+}
+
+#[test]
 fn of_two_twins_that_mount_at_the_same_time_one_is_refused() {
     let machines = Machines::new("clone-race", 2);
-    let twins = [FIRST, Boot { host: 1, boot_id: 2, ..FIRST }].map(|boot| machines.start_mount(boot, "foreground"));
+    let first = Boot { adapter: 1, ..FIRST };
+    let twins = [first, Boot { host: 1, boot_id: 2, ..first }].map(|boot| machines.start_mount(boot, "foreground"));
     let is_refusal = |line: &String| line.contains("cannot join the cluster") && line.contains("same machine ID");
     until("one is refused", WAIT_MAX, || twins.iter().any(|twin| twin.lines().iter().any(is_refusal)));
 }
