@@ -127,6 +127,15 @@ impl DeviceStack {
         &self.devices
     }
 
+    /// Whether one of the devices is a mapping of cryptsetup.
+    #[must_use]
+    pub fn is_encrypted(&self) -> bool {
+        // cryptsetup also makes the devices of dm-integrity and dm-verity, which do not encrypt.
+        let is_crypt =
+            |uuid: &str| uuid.starts_with("CRYPT-") && !uuid.contains("-INTEGRITY-") && !uuid.contains("-VERITY-");
+        self.devices.iter().any(|device| is_crypt(&attribute(device, "dm/uuid")))
+    }
+
     /// The mapped devices that still refer to a removed disk. multipathd replaces the paths of its maps itself.
     fn severed(&self) -> impl Iterator<Item = &PathBuf> {
         let is_fixed =

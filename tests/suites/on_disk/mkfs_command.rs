@@ -441,9 +441,9 @@ fn blkid_probes_block_devices_and_an_empty_partition_needs_no_force() {
     need::tools(&["blkid", "mkfs.minix", "partx"]);
     let scratch = Scratch::new("mkfs");
     let file = scratch.path("file");
-    // One partition of 32 MiB at 1 MiB, with stale data that is no signature.
+    // One partition of 32 MiB at 1 MiB.
     let script = r"truncate -s 40M $1; put() { printf $3 | dd of=$1 bs=1 seek=$2 conv=notrunc status=none; }
-        put $1 450 '\x83\0\0\0\0\x08\0\0\0\0\x01'; put $1 510 '\x55\xaa'; put $1 2000000 stale";
+        put $1 450 '\x83\0\0\0\0\x08\0\0\0\0\x01'; put $1 510 '\x55\xaa'";
     bash(script, [&file]).ok();
     let device = LoopDevice::attach(&file, &["--partscan"]);
     let partition = PathBuf::from(format!("{}p1", device.path().display()));
@@ -524,11 +524,31 @@ fn an_ordinary_file_is_overwritten_only_with_force() {
     let script = "cd $1; echo text >odd; tar cf archive odd; cp odd image; truncate -s 40M archive image
         truncate -s 40000001 odd blank";
     bash(script, [scratch.dir()]).ok();
-    for (name, words) in [("archive", "contains a tar archive"), ("odd", "does not look like a disk image")] {
+    let unknown = "contains data of an unknown kind";
+    for (name, words) in [("archive", "contains a tar archive"), ("odd", unknown), ("image", unknown)] {
         let (file, before) = (scratch.path(name), std::fs::read(scratch.path(name)).unwrap());
         assert_refused(mkfs(&[], &file, None), words);
         assert!(std::fs::read(&file).unwrap() == before);
         mkfs(&["-f"], &file, None).ok();
     }
-    ["image", "blank"].into_iter().for_each(|name| drop(mkfs(&[], &scratch.path(name), None).ok()));
+    mkfs(&[], &scratch.path("blank"), None).ok();
+}
+
+#[test]
+fn unknown_data_on_a_block_device_needs_force_unless_it_is_encrypted() {
+    need::root();
+    need::tools(&["blkid", "unshare"]);
+    let scratch = Scratch::new("mkfs");
+    let file = scratch.path("file");
+    for mib in [7, 39] {
+        let script =
+            format!("rm -f $1; truncate -s 40M $1; echo data | dd of=$1 bs=1M seek={mib} conv=notrunc status=none");
+        bash(&script, [&file]).ok();
+        let device = LoopDevice::attach(&file, &[]);
+        assert_refused(mkfs(&[], device.path(), None), "contains data of an unknown kind; to overwrite it, add -f");
+        // In this namespace, sysfs shows a LUKS mapping below the device.
+        let script = r#"mkdir -p $3/slaves/dm-0/dm; echo CRYPT-LUKS2-1-secure > $3/slaves/dm-0/dm/uuid
+            unshare -m sh -ec 'mount --bind $3/slaves /sys/block/${2##*/}/slaves; $1 -q $2' sh "$@""#;
+        bash(script, [&binary_named("mkfs.lunfs"), device.path(), scratch.dir()]).ok();
+    }
 }

@@ -91,9 +91,9 @@ impl Restore {
             geometry.logical_sector_bytes
         );
         let probe_failed = || format!("{name}: cannot check the device for existing data");
-        let signatures = mkfs::signature::find(&**device).await.with_context(probe_failed)?;
         let content = probe::content(&self.device, &**device).await.with_context(probe_failed)?;
-        may_overwrite(&self.device, self.force, &existing_data(&self.device, &signatures, &content))?;
+        let found = existing_data(&self.device, &**device, &content).await.with_context(probe_failed)?;
+        may_overwrite(&self.device, self.force, &found)?;
         match refuse_if_used(Arc::clone(device)).await {
             Err(MountError::InUseElsewhere { nodes }) => {
                 bail!("{name}: the volume is mounted on {}; unmount it there first", escape(nodes.as_bytes()))

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::SystemTime;
 
 use anyhow::Context as _;
-use block::device::Geometry;
+use block::device::{BlockDevice, DeviceError, Geometry};
 use block::probe::{self, Content};
 use block::vhdx::{self, VhdxKind};
 use clap::Args;
@@ -24,8 +24,9 @@ use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use mkfs::error::PlanError;
 use mkfs::options::{Identity, Options};
 use mkfs::plan::Plan;
-use mkfs::signature::{self, Signature};
+use mkfs::signature;
 use mkfs::{Progress, Report, Stage};
+use node::linux::layers::DeviceStack;
 use support::units::size;
 use uuid::Uuid;
 
@@ -41,10 +42,9 @@ const NAME: &str = "mkfs.lunfs";
 
 /// Create a lunfs volume, destroying all data on the device
 ///
-/// If the device contains a filesystem, a partition table, a VM image or anything else that blkid(8) recognises, the
-/// command asks for confirmation on a terminal and otherwise requires -f. Without blkid, any non-zero data near the start
-/// or the end of the device counts. An archive or other ordinary file is protected in the same way. A mounted volume
-/// is never overwritten.
+/// If the first 8 MiB or the last 2 MiB of the device are not all zeroes, the command asks for confirmation on a terminal
+/// and otherwise requires -f. On dm-crypt, where unused space looks random, only content with a known signature counts.
+/// A mounted volume and the parent of a Hyper-V checkpoint are never overwritten.
 ///
 /// Sizes are in bytes, or have a unit (512M, 1.5G, 2GB: powers of 1024). All options of mkfs.gfs2 are accepted,
 /// but SIZE is not a block count.
@@ -119,20 +119,29 @@ fn warn(text: &str) {
 }
 
 /// Describes everything that formatting would destroy.
-pub(super) fn existing_data(device: &Path, signatures: &[Signature], content: &Content) -> Vec<String> {
+pub(super) async fn existing_data(
+    path: &Path,
+    device: &dyn BlockDevice,
+    content: &Content,
+) -> Result<Vec<String>, DeviceError> {
+    let signatures = signature::find(device).await?;
     let mut found: Vec<String> = signatures.iter().map(|signature| signature.name.to_owned()).collect();
     // blkid would only repeat the built-in table's result under another name.
     if found.is_empty() || matches!(content, Content::Image(_)) {
         found.extend(content.description().map(str::to_owned));
     }
-    if vhdx::is_vhdx(device) {
-        if !target::is_named_vhdx(device) {
-            found.push("a VHDX image".to_owned());
-        }
-    } else if found.is_empty() {
-        found.extend(ordinary::content(device, can_ask()).map(str::to_owned));
+    if vhdx::is_vhdx(path) && !target::is_named_vhdx(path) {
+        found.push("a VHDX image".to_owned());
     }
-    found
+    if found.is_empty() {
+        found.extend(ordinary::content(path).map(str::to_owned));
+    }
+    // dm-crypt decrypts space that was never written to random bytes.
+    let is_encrypted = || DeviceStack::of(path).is_some_and(|stack| stack.is_encrypted());
+    if found.is_empty() && !is_encrypted() && !probe::is_blank(device).await? {
+        found.push("data of an unknown kind".to_owned());
+    }
+    Ok(found)
 }
 
 fn can_ask() -> bool {
@@ -199,7 +208,6 @@ impl Mkfs {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build();
         let runtime = runtime.context("cannot start the async runtime")?;
         let probe_failed = || format!("{name}: cannot check the device for existing data");
-        let signatures = runtime.block_on(signature::find(&**device)).with_context(probe_failed)?;
         let content = runtime.block_on(probe::content(&self.device, &**device)).with_context(probe_failed)?;
         let plan = match (self.plan(&device.geometry()), &content) {
             // The size of such a file says nothing about the size of its virtual disk.
@@ -208,7 +216,8 @@ impl Mkfs {
             ),
             (plan, _) => self.align(plan?),
         };
-        may_overwrite(&self.device, self.force, &existing_data(&self.device, &signatures, &content))?;
+        let found = runtime.block_on(existing_data(&self.device, &**device, &content)).with_context(probe_failed)?;
+        may_overwrite(&self.device, self.force, &found)?;
         // Even -f does not override this, because the nodes that have the volume mounted would keep writing.
         match runtime.block_on(refuse_if_used(Arc::clone(device))) {
             Err(MountError::InUseElsewhere { nodes }) => {

@@ -4,7 +4,6 @@ use std::fs::File;
 use std::io::Read;
 use std::path::Path;
 
-const SECTOR_BYTES: u64 = 512;
 const SAMPLE_BYTES: u64 = 4096;
 
 /// Name, offset and magic bytes of formats that blkid(8) does not know.
@@ -23,13 +22,10 @@ const FORMATS: &[(&str, usize, &[u8])] = &[
     ("a media file", 4, b"ftyp"),
 ];
 
-/// A phrase to follow "contains". Scripts format images that they have filled with patterns or random bytes, so unknown
-/// data in a file of whole sectors counts only if the operator `can_be_asked`.
-pub(super) fn content(path: &Path, can_be_asked: bool) -> Option<&'static str> {
-    let len_bytes = path.metadata().ok().filter(|metadata| metadata.is_file())?.len();
+/// The format of a regular file, as a phrase to follow "contains".
+pub(super) fn content(path: &Path) -> Option<&'static str> {
     let mut head = Vec::new();
-    File::open(path).ok()?.take(SAMPLE_BYTES).read_to_end(&mut head).ok()?;
+    File::open(Some(path).filter(|path| path.is_file())?).ok()?.take(SAMPLE_BYTES).read_to_end(&mut head).ok()?;
     let known = FORMATS.iter().find(|(_, at, magic)| head.get(*at..).is_some_and(|rest| rest.starts_with(magic)));
-    let is_suspect = head.iter().any(|byte| *byte != 0) && (can_be_asked || !len_bytes.is_multiple_of(SECTOR_BYTES));
-    known.map(|(name, ..)| *name).or(is_suspect.then_some("data that does not look like a disk image"))
+    known.map(|(name, ..)| *name)
 }
