@@ -1,18 +1,17 @@
 //! A block device that buffers all writes, and reads every other block from the device below it.
 
 use std::collections::BTreeMap;
-use std::fs::File;
 use std::io;
-use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 
 use block::device::{BlockDevice, DeviceError, Durability, Geometry, IoBuf, IoFuture, Operation};
 use fs_core::format::block_size::BlockSize;
 use parking_lot::RwLock;
+use support::spill::SpillFile;
 
 use crate::error::{Error, Result};
 
-/// Written blocks beyond this many bytes go to a temporary file.
+/// Written blocks beyond this many bytes go to an encrypted temporary file.
 const MEMORY_BYTES: usize = if cfg!(test) { 8 << 10 } else { 64 << 20 };
 
 /// A copy-on-write view of the device `base`. Requests must be aligned to the block size.
@@ -28,14 +27,14 @@ struct Store {
     /// For each written block, its offset in the concatenation of `memory` and `spill`.
     offsets: BTreeMap<u64, usize>,
     memory: Vec<u8>,
-    spill: Option<File>,
+    spill: Option<SpillFile>,
 }
 
 impl Store {
     fn get(&self, offset: usize, block: &mut [u8]) -> io::Result<()> {
         match (self.memory.get(offset..offset + block.len()), &self.spill) {
             (Some(bytes), _) => block.copy_from_slice(bytes),
-            (None, Some(file)) => file.read_exact_at(block, (offset - MEMORY_BYTES) as u64)?,
+            (None, Some(file)) => block.copy_from_slice(&file.read(record_offset(offset, block), block.len())?),
             (None, None) => return Err(io::ErrorKind::UnexpectedEof.into()),
         }
         Ok(())
@@ -49,12 +48,17 @@ impl Store {
         } else if offset < MEMORY_BYTES {
             self.memory.extend_from_slice(block);
         } else {
-            let file = self.spill.take().map_or_else(tempfile::tempfile, Ok)?;
-            self.spill.insert(file).write_all_at(block, (offset - MEMORY_BYTES) as u64)?;
+            let file = self.spill.take().map_or_else(|| SpillFile::new(tempfile::tempfile()?), Ok)?;
+            self.spill.insert(file).write(record_offset(offset, block), block)?;
         }
         self.offsets.insert(addr, offset);
         Ok(())
     }
+}
+
+/// Where the spill file has the `block` whose offset in the store is `offset`.
+const fn record_offset(offset: usize, block: &[u8]) -> u64 {
+    ((offset - MEMORY_BYTES) / block.len() * SpillFile::record_bytes(block.len())) as u64
 }
 
 impl Overlay {

@@ -5,5 +5,6 @@ pub mod log;
 pub mod proc;
 #[doc(hidden)]
 pub mod shell;
+pub mod spill;
 #[doc(hidden)]
 pub mod units;

@@ -213,3 +213,9 @@ fn a_private_layer_on_either_host_keeps_the_second_host_out() {
     need::tools(&["losetup", "nsenter"]);
     isolated("ask-private-layers", include_str!("operator_questions/private_layers.sh"));
 }
+
+#[test]
+fn blocked_writes_reach_the_local_disk_only_encrypted() {
+    need::tools(&["fio"]);
+    isolated("ask-spill", include_str!("operator_questions/spill.sh"));
+}

@@ -1,15 +1,14 @@
-//! Stores the data of blocked WRITEs in an unnamed temporary file, because the daemon's own memory is locked and cannot
-//! be reclaimed.
+//! Stores the data of blocked WRITEs in an unnamed, encrypted file, because the daemon's own memory is locked and
+//! cannot be reclaimed.
 
-use std::fs::File;
 use std::io;
-use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use mounts::mountinfo;
 use rustix::fs::{CWD, Mode, OFlags, ResolveFlags};
+use support::spill::SpillFile;
 
 const DIRECTORY: &str = "/var/tmp";
 /// Filesystem types whose I/O never depends on this daemon.
@@ -18,7 +17,7 @@ const LOCAL_TYPES: [&str; 7] = ["ext2", "ext3", "ext4", "xfs", "btrfs", "zfs", "
 /// The file is created at the first use, and disappears with the last [`Data`] in it.
 #[derive(Debug, Default)]
 pub(super) struct Spill {
-    file: OnceLock<Option<Arc<File>>>,
+    file: OnceLock<Option<Arc<SpillFile>>>,
     end: AtomicU64,
 }
 
@@ -26,7 +25,7 @@ pub(super) struct Spill {
 #[derive(Debug)]
 pub(super) enum Data {
     InMemory(Vec<u8>),
-    Spilled { file: Arc<File>, offset: u64, len: usize },
+    Spilled { file: Arc<SpillFile>, offset: u64, len: usize },
 }
 
 impl Spill {
@@ -38,8 +37,8 @@ impl Spill {
             };
             create().inspect_err(failed).ok().map(Arc::new)
         });
-        let offset = self.end.fetch_add(data.len() as u64, Ordering::Relaxed);
-        match file.as_ref().filter(|file| file.write_all_at(&data, offset).is_ok()) {
+        let offset = self.end.fetch_add(SpillFile::record_bytes(data.len()) as u64, Ordering::Relaxed);
+        match file.as_ref().filter(|file| file.write(offset, &data).is_ok()) {
             Some(file) => Data::Spilled { file: Arc::clone(file), offset, len: data.len() },
             None => Data::InMemory(data),
         }
@@ -57,15 +56,12 @@ impl Data {
     pub(super) fn load(self) -> io::Result<Vec<u8>> {
         match self {
             Self::InMemory(data) => Ok(data),
-            Self::Spilled { file, offset, len } => {
-                let mut data = vec![0; len];
-                file.read_exact_at(&mut data, offset).map(|()| data)
-            }
+            Self::Spilled { file, offset, len } => file.read(offset, len),
         }
     }
 }
 
-fn create() -> io::Result<File> {
+fn create() -> io::Result<SpillFile> {
     // Not statfs(2): the directory may be on this daemon's own mount.
     let mounts = mountinfo::read()?;
     let type_at = |point| mountinfo::at(&mounts, point).map(|mount| mount.kind.as_str());
@@ -73,5 +69,7 @@ fn create() -> io::Result<File> {
         return Err(io::Error::other("not on a local filesystem"));
     }
     let flags = OFlags::TMPFILE | OFlags::RDWR | OFlags::EXCL | OFlags::CLOEXEC;
-    Ok(rustix::fs::openat2(CWD, DIRECTORY, flags, Mode::RUSR | Mode::WUSR, ResolveFlags::NO_SYMLINKS)?.into())
+    SpillFile::new(
+        rustix::fs::openat2(CWD, DIRECTORY, flags, Mode::RUSR | Mode::WUSR, ResolveFlags::NO_SYMLINKS)?.into(),
+    )
 }
