@@ -5,6 +5,7 @@
 
 mod commands;
 mod concurrently;
+mod core_dumps;
 mod history;
 mod host_volumes;
 mod names;
@@ -16,6 +17,7 @@ mod waiting;
 mod wrapping;
 
 fn main() -> std::process::ExitCode {
+    core_dumps::disable();
     #[cfg(target_env = "gnu")]
     resolver::use_builtin();
     commands::main(std::env::args_os().collect())

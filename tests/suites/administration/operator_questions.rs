@@ -219,3 +219,9 @@ fn blocked_writes_reach_the_local_disk_only_encrypted() {
     need::tools(&["fio"]);
     isolated("ask-spill", include_str!("operator_questions/spill.sh"));
 }
+
+#[test]
+fn no_process_of_a_mount_dumps_core() {
+    need::tools(&["python3", "setpriv"]);
+    isolated("ask-core-dumps", include_str!("operator_questions/core_dumps.sh"));
+}
