@@ -22,6 +22,7 @@ pub mod ofd;
 mod open;
 pub mod plug;
 mod pool;
+pub mod private;
 pub mod probe;
 pub mod raw;
 mod sys;

@@ -12,6 +12,7 @@ mod names;
 mod output;
 #[cfg(target_env = "gnu")]
 mod resolver;
+mod secrets;
 mod systemd;
 mod waiting;
 mod wrapping;

@@ -132,6 +132,10 @@ impl Target {
         Ok(Self { path, identity, area, nodes, device, _claim: None })
     }
 
+    pub fn path(&self) -> &Path {
+        &self.path
+    }
+
     pub const fn device(&self) -> &Arc<dyn BlockDevice> {
         &self.device
     }

@@ -60,15 +60,15 @@ impl Run for KeyCommand {
         let (Action::Show(volume) | Action::Rotate(volume) | Action::Reset(volume)) = &self.action;
         let resolved = ResolvedSpec::find(&volume.spec)?;
         let name = || volume.spec.display().to_string();
+        let device = match &resolved {
+            ResolvedSpec::Mounted(daemon) => daemon.device(),
+            ResolvedSpec::Device(device) => device.as_path(),
+        };
         if !matches!(self.action, Action::Show(_)) {
-            change(&resolved, matches!(self.action, Action::Reset(_))).with_context(name)?;
+            change(&resolved, device, matches!(self.action, Action::Reset(_))).with_context(name)?;
             history::record(&volume.spec);
         }
-        let keys = match &resolved {
-            ResolvedSpec::Mounted(daemon) => read(daemon.device()),
-            ResolvedSpec::Device(device) => read(device),
-        };
-        let keys = keys.with_context(name)?;
+        let keys = read(device).with_context(name)?;
         let mut out = Printer::new(volume.format);
         out.field("rotations", keys.rotations())?;
         out.field("complete", !keys.is_rotating())?;
@@ -83,8 +83,12 @@ fn read(path: &Path) -> anyhow::Result<KeyState> {
     Ok(runtime.block_on(async { cluster_area::find(&device).await?.keys().await })?)
 }
 
-fn change(resolved: &ResolvedSpec, reset: bool) -> anyhow::Result<()> {
+fn change(resolved: &ResolvedSpec, device: &Path, reset: bool) -> anyhow::Result<()> {
     ensure!(rustix::process::geteuid().is_root(), "only root can run this command; use sudo");
+    // A file that was named by mistake has no key, and keeps its mode.
+    if read(device).is_ok() {
+        block::private::restrict_image(device)?;
+    }
     match resolved {
         ResolvedSpec::Mounted(daemon) => match daemon.call_extended(ExtendedCommand::RotateKey { reset }) {
             Err(error) if error.is_unknown_command() => {

@@ -74,6 +74,7 @@ impl Run for Report {
         ];
         sections.extend(specs.iter().flat_map(|spec| volume(spec)));
         sections.extend([section("log of lunfs", own_log), section("log of the kernel", kernel_log)]);
+        crate::secrets::restrict_stdout()?;
         let mut stdout = io::stdout().lock();
         for (title, text) in concurrently(sections, |(title, collect)| (title, collect())) {
             writeln!(

@@ -99,6 +99,7 @@ fn change(device: &Path, uuid: Uuid, is_copy: bool) -> anyhow::Result<()> {
     }
     let plan = volume.plan_uuid(uuid.into_bytes())?;
     access.verify()?;
+    block::private::restrict_image(device)?;
     plan.commit(None, &()).context("the change is incomplete; run fsck.lunfs -y and repeat it")
 }
 

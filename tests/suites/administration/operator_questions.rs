@@ -225,3 +225,9 @@ fn no_process_of_a_mount_dumps_core() {
     need::tools(&["python3", "setpriv"]);
     isolated("ask-core-dumps", include_str!("operator_questions/core_dumps.sh"));
 }
+
+#[test]
+fn a_file_that_gets_a_password_or_a_key_becomes_private() {
+    need::tools(&["python3", "setpriv"]);
+    isolated("ask-secrets", include_str!("operator_questions/secrets.sh"));
+}

@@ -140,6 +140,8 @@ impl Run for Debug {
     fn run(self) -> anyhow::Result<ExitCode> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build()?;
         let device = device::open(&self.device)?;
+        // A block may hold file content or the cluster key.
+        crate::secrets::restrict_stdout()?;
         let mut out = Printer::new(Format { json: self.options.json });
         if let Some(use_) = device::in_use(&self.device) {
             if self.options.json {

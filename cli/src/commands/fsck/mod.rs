@@ -155,11 +155,12 @@ impl Fsck {
         let mut undo = self.undo.as_deref().map(|file| target.create_undo(file)).transpose()?;
         let access =
             target.exclude(&self.confirm_dead, |question| self.mode() == RepairMode::Ask && terminal.ask(question))?;
-        self.repair(&access, undo.as_mut(), terminal, report)
+        self.repair(target.path(), &access, undo.as_mut(), terminal, report)
     }
 
     fn repair(
         &self,
+        device: &std::path::Path,
         access: &Access<'_>,
         undo: Option<&mut UndoFile>,
         terminal: &Terminal,
@@ -170,6 +171,9 @@ impl Fsck {
         let commit = |plan: Plan| -> anyhow::Result<()> {
             terminal.proceed()?;
             access.verify()?;
+            if plan.actions().listed().iter().any(|action| action.kind == "reset-area") {
+                block::private::restrict_image(device)?;
+            }
             Ok(plan.commit(undo, terminal)?)
         };
         if mode == RepairMode::Preen && !self.force {

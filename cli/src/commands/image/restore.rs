@@ -68,6 +68,8 @@ impl Restore {
         let restored = super::runtime()?.block_on(async {
             if existing.is_some() {
                 self.prepare(target.device(), header).await?;
+            } else {
+                block::private::restrict_image(&self.device)?;
             }
             let written = write(BufReader::new(&file), &**target.device(), existing.is_none()).await;
             written.with_context(|| format!("{}: cannot restore the image", self.device.display()))
@@ -102,6 +104,7 @@ impl Restore {
             Err(_) if self.force => {}
             answer => answer?,
         }
+        block::private::restrict_image(&self.device)?;
         let len = header.size_bytes - header.size_bytes % u64::from(geometry.logical_sector_bytes.max(1));
         // Only file content depends on this, and a device may refuse it.
         let _ = device.discard(0, len).await;

@@ -36,6 +36,7 @@ impl Save {
         if self.file == Path::new("-") {
             ensure!(!self.format.json, "--json cannot be used when the image goes to standard output");
             ensure!(!io::stdout().is_terminal(), "standard output is a terminal; redirect it, or specify a file");
+            crate::secrets::restrict_stdout()?;
             return self.save_to(io::stdout().lock()).map(|_| ExitCode::SUCCESS);
         }
         let mut out = Printer::new(self.format);
@@ -59,7 +60,8 @@ impl Save {
             created => created.with_context(|| format!("{name}: cannot create the file"))?,
         };
         let synced = |saved| file.sync_all().map(|()| saved).with_context(|| format!("{name}: cannot write the file"));
-        self.save_to(&file).and_then(synced).inspect_err(|_| {
+        let restricted = block::private::restrict(&file).with_context(|| name.to_string());
+        restricted.and_then(|()| self.save_to(&file)).and_then(synced).inspect_err(|_| {
             // The first error is the one to report.
             let _ = fs::remove_file(&self.file);
         })

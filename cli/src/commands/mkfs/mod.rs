@@ -44,7 +44,8 @@ const NAME: &str = "mkfs.lunfs";
 ///
 /// If the first 8 MiB or the last 2 MiB of the device are not all zeroes, the command asks for confirmation on a terminal
 /// and otherwise requires -f. On dm-crypt, where unused space looks random, only content with a known signature counts.
-/// A mounted volume and the parent of a Hyper-V checkpoint are never overwritten.
+/// A mounted volume and the parent of a Hyper-V checkpoint are never overwritten. An image file becomes readable by its
+/// owner only, because it holds the cluster key.
 ///
 /// Sizes are in bytes, or have a unit (512M, 1.5G, 2GB: powers of 1024). All options of mkfs.gfs2 are accepted,
 /// but SIZE is not a block count.
@@ -226,6 +227,7 @@ impl Mkfs {
             Err(error) if self.force => warn(&format!("{}: {}", self.device.display(), one_line(&error))),
             answer => answer?,
         }
+        block::private::restrict_image(&self.device)?;
         let allocated = runtime.block_on(device.allocate_fixed());
         allocated.with_context(|| format!("{}: cannot allocate the blocks of the image", self.device.display()))?;
         let identity = Identity::new(self.uuid, now());

@@ -252,10 +252,13 @@ fn spec_of(item: &Item) -> Spec {
     Spec::new(item.report.service.definition.clone(), item.options.clone())
 }
 
+fn is_withheld(item: &Item) -> bool {
+    item.report.service.definition.program == Program::Command(Vec::new())
+}
+
 /// Fails if the daemon has withheld the programs.
 fn fetch_definitions(daemon: &Daemon) -> anyhow::Result<Overview> {
     let overview = client::fetch(daemon)?;
-    let is_withheld = |item: &Item| item.report.service.definition.program == Program::Command(Vec::new());
     ensure!(!overview.services.iter().any(is_withheld), "only root may read the definitions of services");
     Ok(overview)
 }
@@ -263,6 +266,7 @@ fn fetch_definitions(daemon: &Daemon) -> anyhow::Result<Overview> {
 fn export(spec: &Path) -> anyhow::Result<ExitCode> {
     let overview = fetch_definitions(&Daemon::of(spec)?)?;
     let services: Vec<_> = overview.services.iter().map(|item| (spec_of(item), item.report.service.enabled)).collect();
+    crate::secrets::restrict_stdout()?;
     std::io::stdout().write_all(file::render(&services).as_bytes())?;
     Ok(ExitCode::SUCCESS)
 }
@@ -270,6 +274,10 @@ fn export(spec: &Path) -> anyhow::Result<ExitCode> {
 fn list(spec: &Path, format: Format) -> anyhow::Result<ExitCode> {
     let daemon = Daemon::of(spec)?;
     let overview = client::fetch(&daemon)?;
+    // Commands, checks and variables may have passwords.
+    if !overview.services.iter().all(is_withheld) {
+        crate::secrets::restrict_stdout()?;
+    }
     let mut out = Printer::new(format);
     report::show_definitions(&mut out, &overview.services)?;
     if !overview.standby.is_empty() || out.is_json() {
