@@ -1,18 +1,12 @@
 //! Decides which clients may see file names.
 
 use std::io::{self, Read};
-use std::net::IpAddr;
 use std::path::Path;
 
 use hyper::HeaderMap;
-use hyper::header::{AUTHORIZATION, HOST};
-use hyper::http::uri::Authority;
-
-use super::client::Client;
+use hyper::header::AUTHORIZATION;
 
 const TOKEN_BYTES: std::ops::RangeInclusive<usize> = 16..=256;
-/// A reverse proxy on this host connects from loopback, on behalf of any client.
-const PROXY_HEADERS: [&str; 4] = ["forwarded", "x-forwarded-for", "x-real-ip", "via"];
 
 /// A bearer token. Only its hash is kept, which is compared in constant time.
 pub struct Token(pub(super) blake3::Hash);
@@ -47,19 +41,9 @@ impl Token {
     }
 }
 
-pub(super) fn may_see_paths(headers: &HeaderMap, peer: Client, token: Option<&Token>) -> bool {
+/// The origin of a connection proves nothing: a forwarder on this host connects from loopback, often as root, on behalf
+/// of any client.
+pub(super) fn may_see_paths(headers: &HeaderMap, token: Option<&Token>) -> bool {
     let given = headers.get(AUTHORIZATION).and_then(|value| value.as_bytes().strip_prefix(b"Bearer "));
-    if token.zip(given).is_some_and(|(token, given)| token.0 == blake3::hash(given)) {
-        return true;
-    }
-    // With DNS rebinding, a foreign page in a local browser connects from loopback, but under its own host name.
-    let host = headers.get(HOST).and_then(|host| Authority::try_from(host.as_bytes()).ok());
-    host.is_some_and(|host| is_loopback(host.host()))
-        && !PROXY_HEADERS.iter().any(|name| headers.contains_key(*name))
-        && peer.is_local_operator()
-}
-
-fn is_loopback(host: &str) -> bool {
-    host.eq_ignore_ascii_case("localhost")
-        || host.trim_matches(['[', ']']).parse().is_ok_and(|ip: IpAddr| ip.is_loopback())
+    token.zip(given).is_some_and(|(token, given)| token.0 == blake3::hash(given))
 }

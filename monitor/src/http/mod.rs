@@ -1,7 +1,6 @@
 //! The HTTP server. It is read-only, and serves one request for each connection.
 
 mod access;
-mod client;
 mod routes;
 #[cfg(test)]
 mod tests;
@@ -20,7 +19,6 @@ use parking_lot::Mutex;
 use tokio::net::{TcpListener, TcpStream};
 
 pub use self::access::Token;
-use self::client::Client;
 use self::routes::Routes;
 use crate::collector::Collector;
 
@@ -67,7 +65,6 @@ pub fn serve(
 }
 
 async fn converse(stream: TcpStream, routes: Arc<Routes>, permit: Arc<Permit>) {
-    let (Ok(from), Ok(to)) = (stream.peer_addr(), stream.local_addr()) else { return };
     let service = service_fn(|request: hyper::Request<_>| {
         // The permit also limits the threads that clients leave behind when they disconnect.
         let routes = Arc::clone(&routes);
@@ -75,7 +72,7 @@ async fn converse(stream: TcpStream, routes: Arc<Routes>, permit: Arc<Permit>) {
         let (request, _) = request.into_parts();
         tokio::task::spawn_blocking(move || {
             let _permit = permit;
-            routes.respond(&request, Client { from, to })
+            routes.respond(&request)
         })
     });
     let connection = http1::Builder::new()

@@ -10,7 +10,6 @@ use hyper::{Method, Response, StatusCode};
 use serde::Serialize;
 
 use super::access::{Token, may_see_paths};
-use super::client::Client;
 use crate::collector::Collector;
 use crate::faults::FaultRow;
 use crate::metrics;
@@ -42,12 +41,12 @@ pub(super) struct Routes {
 
 impl Routes {
     /// Blocks while the collector waits for the daemon.
-    pub(super) fn respond(&self, request: &Parts, peer: Client) -> Response<String> {
+    pub(super) fn respond(&self, request: &Parts) -> Response<String> {
         // HAProxy checks with OPTIONS by default, and judges by the status code.
         let is_check = request.uri.path() == "/healthz" || request.uri.path().starts_with(SERVICE_CHECK);
         let mut response = match request.method {
-            Method::GET | Method::HEAD => return self.get(request, peer),
-            Method::OPTIONS if is_check => self.get(request, peer),
+            Method::GET | Method::HEAD => return self.get(request),
+            Method::OPTIONS if is_check => self.get(request),
             _ => response(StatusCode::METHOD_NOT_ALLOWED, TEXT, "this server is read-only\n"),
         };
         let allowed = if is_check { "GET, HEAD, OPTIONS" } else { "GET, HEAD" };
@@ -55,7 +54,7 @@ impl Routes {
         response
     }
 
-    fn get(&self, request: &Parts, peer: Client) -> Response<String> {
+    fn get(&self, request: &Parts) -> Response<String> {
         let ok = StatusCode::OK;
         let collector = &self.collector;
         match request.uri.path() {
@@ -83,7 +82,7 @@ impl Routes {
                     collector.with_records(Collector::snapshot_with_usage);
                 let roster = snapshot.status.reconcile(roster.unwrap_or_default());
                 let mut faults = faults.unwrap_or_default();
-                if !may_see_paths(&request.headers, peer, self.token.as_ref()) {
+                if !may_see_paths(&request.headers, self.token.as_ref()) {
                     snapshot.hide_paths();
                     faults.hide_names();
                     usage.hide_names();

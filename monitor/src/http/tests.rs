@@ -5,8 +5,6 @@ use std::net::{Shutdown, SocketAddr, TcpStream};
 use std::sync::atomic::Ordering;
 use std::time::Instant;
 
-use hyper::HeaderMap;
-
 use super::*;
 use crate::snapshot::Health;
 use crate::test_source::TestSource;
@@ -57,15 +55,11 @@ fn healthz_fails_only_if_the_mount_is_unusable() {
 }
 
 #[test]
-fn file_names_need_a_direct_loopback_client_or_the_token() {
+fn file_names_need_the_token() {
     let server = start(TestSource::default());
     for (headers, is_shown) in [
-        ("Host: localhost:80\r\n", true),
-        ("Host: [::1]:80\r\n", true),
-        ("Host: 127.0.0.1\r\n", true),
+        ("Host: localhost:80\r\n", false),
         ("", false),
-        ("Host: 127.0.0.1.example\r\n", false),
-        ("Host: localhost\r\nX-Forwarded-For: 192.0.2.1\r\n", false),
         ("Host: n.example\r\nAuthorization: Bearer 0123456789abcdef\r\n", true),
         ("Host: n.example\r\nAuthorization: Bearer 0123456789abcde\r\n", false),
     ] {
@@ -74,8 +68,6 @@ fn file_names_need_a_direct_loopback_client_or_the_token() {
         assert_eq!(reply.contains("secret"), is_shown, "{headers}");
     }
     assert!(!get(server, "/metrics", "Host: localhost\r\n").contains("secret"));
-    let headers = HeaderMap::from_iter([(hyper::header::HOST, "localhost".parse().unwrap())]);
-    assert!(!access::may_see_paths(&headers, Client { from: ([192, 0, 2, 1], 1).into(), to: server }, Some(&token())));
 }
 
 #[test]

@@ -419,16 +419,15 @@ fn the_page_shows_names_as_text_and_a_killed_node_without_a_reload() {
     let own_name = fs::read_to_string("/proc/self/comm").unwrap();
 
     while_writing(&[a.path(name), b.path(name)], || {
-        for (address, is_trusted) in [("node.test", false), ("127.0.0.1", true)] {
-            browser.open(&format!("http://{address}:{port}/"));
+        for (address, is_trusted) in [("127.0.0.1", false), ("node.test", true)] {
+            let token = if is_trusted { TOKEN } else { "" };
+            browser.open(&format!("http://{address}:{port}/#token={token}"));
             let expected = if is_trusted { name } else { "inode " };
             eventually("the contended file is shown", || browser.text("#locks").contains(expected));
             eventually("its writer is shown", || browser.text("#programs").contains(expected));
             assert_eq!(browser.text("body").contains("<script>"), is_trusted);
             assert_eq!(browser.text("#programs").contains(own_name.trim_end()), is_trusted);
         }
-        browser.open(&format!("http://node.test:{port}/#token={TOKEN}"));
-        eventually("the token shows the name", || browser.text("#locks").contains("<script>window.ran=1"));
         eventually("the third node and the service are shown", || {
             browser.text("#nodes").contains("web3") && browser.text("#services").contains("running")
         });
@@ -466,25 +465,6 @@ fn the_page_shows_names_as_text_and_a_killed_node_without_a_reload() {
     [a, b].into_iter().for_each(Mount::umount);
     eventually("the page notices the unmount", || browser.text("#health").starts_with("OFFLINE"));
     assert_eq!(browser.evaluate("window.isSamePage"), true);
-}
-
-#[test]
-fn file_names_are_hidden_from_other_local_users() {
-    need::tools(&["setpriv"]);
-    let (site, port) = (Site::new("monitor-users"), free_port());
-    let mount = site.mount("a", &format!("metrics=localhost:{port}"));
-    let fetch = format!(
-        r"exec 3<>/dev/tcp/127.0.0.1/{port}; printf 'GET /status.json HTTP/1.0\r\nHost: localhost\r\n\r\n' >&3; cat <&3"
-    );
-    for (uid, is_hidden) in [("0", false), ("65534", true)] {
-        let mut reply = String::new();
-        eventually("the monitor replies", || {
-            reply = run("setpriv", ["--reuid", uid, "bash", "-c", &fetch]).stdout;
-            reply.contains("paths_hidden")
-        });
-        assert!(reply.contains(&format!("\"paths_hidden\":{is_hidden}")), "{uid}: {reply}");
-    }
-    mount.umount();
 }
 
 #[test]

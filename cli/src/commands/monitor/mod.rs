@@ -23,8 +23,8 @@ pub(crate) const COMMAND: Command = Command::new::<Monitor>("monitor");
 /// The mount option metrics=ADDR:PORT runs this command for as long as the volume is mounted. Run it yourself to monitor
 /// a volume without mounting it again; it then serves until it is interrupted.
 ///
-/// The server is read-only and uses plain HTTP. It shows file names only to root on loopback and to clients that
-/// present the token. /healthz returns 200 while the volume is HEALTHY, DEGRADED, CORRUPT or FROZEN, and 503
+/// The server is read-only and uses plain HTTP. It shows file names only to clients that present the token.
+/// /healthz returns 200 while the volume is HEALTHY, DEGRADED, CORRUPT or FROZEN, and 503
 /// otherwise. /healthz/service/NAME returns 200 only while that service is running and ready on this node.
 #[derive(Debug, Args)]
 pub(crate) struct Monitor {
@@ -33,7 +33,7 @@ pub(crate) struct Monitor {
     /// Address and port to listen on
     #[arg(long, value_name = "ADDR:PORT", default_value = "127.0.0.1:9745")]
     listen: SocketAddr,
-    /// Show file names to other clients that present the token in this file
+    /// Show file names to clients that present the token in this file
     #[arg(long, value_name = "FILE")]
     token_file: Option<PathBuf>,
     #[arg(long, hide = true, requires = "spec")]

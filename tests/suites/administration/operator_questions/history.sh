@@ -8,7 +8,8 @@ set -eu
 
 lunfs label volume.img offline
 lunfs journals volume.img add
-node a services,metrics=127.0.0.1:9745
+echo 0123456789abcdef > token
+node a "services,metrics=127.0.0.1:9745,metrics_token=$here/token"
 node b
 mkdir a/private
 lunfs quota b/private set --dir "$here/b/private" --limit 1M
@@ -25,8 +26,8 @@ lunfs events --changes b | sed -n 's/.* user ann on \(.*\) ran: lunfs /\1 /p' | 
     "a fence set a reservation" \
     "a service add a app --env ... -- ...")
 page() { curl -s --noproxy '*' "$@" http://127.0.0.1:9745/status.json; }
-soon says "lunfs quota b/private" page
-says "ran: lunfs quota" page -H "Via: proxy"
-lacks "private|user ann" page -H "Via: proxy"
+soon says "lunfs quota b/private" page -H "Authorization: Bearer $(< token)"
+says "ran: lunfs quota" page
+lacks "private|user ann" page
 for name in a b; do lunfs umount $name; done
 lunfs fsck -n volume.img
