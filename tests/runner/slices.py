@@ -25,7 +25,7 @@ TESTS = {
     "coherence-mutants": "mount_mutants",
     "coherence-caches": """async_io cache_coherence cache_protocol end_of_file kernel_cache kernel_traces notifications
         open_files write_through""",
-    "coherence-nodes": "coherence removed_elsewhere semantics several_nodes",
+    "coherence-nodes": "coherence progress removed_elsewhere semantics several_nodes",
     "coherence-oracle": "mixed_oracle",
     "losses-seeds": "src::takeover::tracker::refusal_test",
     "losses-takeover": "guardian takeover",

@@ -6,6 +6,7 @@
 //! - `kernel_cache`: warm calls do not reach the daemon, and a failed node serves nothing stale.
 //! - `notifications`: how the running kernel reacts to each FUSE notification.
 //! - `open_files`: a file stays open on one node while another node changes it.
+//! - `progress`: requests that hold locked pages do not deadlock with demotions or a freeze.
 //! - `removed_elsewhere`: one node removes or moves a file or directory that another node uses or has cached.
 //! - `write_through`: descriptors that write through the page cache give the same results as direct ones.
 
@@ -17,5 +18,6 @@ mod kernel_cache;
 mod kernel_traces;
 mod notifications;
 mod open_files;
+mod progress;
 mod removed_elsewhere;
 mod write_through;
