@@ -2,11 +2,16 @@
 
 use super::{Fs, OpFuture};
 use crate::error::FsError;
-use crate::ops;
 use crate::types::fast::boxed;
 use crate::types::{Attr, DirEntry, InodeNo};
+use crate::{ops, prefetch};
 
 impl Fs {
+    /// Notes that the calling thread has opened the directory `ino`. That is only a hint for lock prefetch.
+    pub fn note_opendir(&self, ino: InodeNo) {
+        prefetch::tree::on_opendir(&self.volume, ino);
+    }
+
     /// Emits the directory entries after the cookie `after` (0: from the start) in cookie order, including `.` and
     /// `..`. Stops at the end of the directory, or when `emit` returns false; the refused entry does not count as
     /// delivered.

@@ -3,7 +3,11 @@
 //! Peers that have read the tree hold its glocks shared, so each change would otherwise wait for their demotions. The
 //! prefetch goes depth-first. It takes entries in readdir order as fts(3) does, or for links by inode number as cp(1)
 //! does. Where the thread takes another order, the prefetch continues in the directory of the latest miss.
+//!
+//! Any prediction can be wrong, as for `rm *.log`. The prefetch therefore spares large files, and releases the glocks
+//! that the walk has not used. They would otherwise block the peers if this node failed.
 
+use std::collections::VecDeque;
 use std::pin::pin;
 use std::time::Duration;
 
@@ -20,7 +24,7 @@ use crate::grant_seq::GrantSeq;
 use crate::inode::refs::RefGuard;
 use crate::interrupt::with_lock_timeout;
 use crate::patterns::PrefetchJob;
-use crate::patterns::tree_walks::{PAUSE_MAX, TreeWalk};
+use crate::patterns::tree_walks::TreeWalk;
 use crate::types::{DirEntry, FileKind, InodeNo};
 use crate::volume::Volume;
 
@@ -32,6 +36,22 @@ const PENDING_MAX: usize = 4096;
 const LOCK_TIMEOUT: Duration = Duration::from_millis(250);
 /// Larger directories are not sorted, because each batch reads all their entries.
 const SORTED_ENTRIES_MAX: u32 = 4096;
+/// Peers keep their cache of a larger file. Reading it again would cost them far more than the prefetch can save.
+const FILE_BYTES_MAX: u64 = 256 << 10;
+/// An unused glock is released after this time, even if the thread keeps making changes.
+const UNUSED_MAX: Duration = Duration::from_secs(5);
+
+/// Called when a program opens the directory `dir`.
+pub(crate) fn on_opendir(volume: &Volume, dir: InodeNo) {
+    if volume.glocks.is_shared() {
+        let thread = calling_thread(volume);
+        volume.disk.patterns.trees.lock().note_open(thread, dir);
+    }
+}
+
+fn calling_thread(volume: &Volume) -> Option<u32> {
+    volume.disk.credentials.get().and_then(|credentials| credentials.thread())
+}
 
 /// Locks `ino` exclusively for a change of its attributes, which may be a step of a walk.
 ///
@@ -81,29 +101,22 @@ fn note_change(volume: &Volume, change: Change) {
         return;
     }
     let patterns = &volume.disk.patterns;
-    let thread = volume.disk.credentials.get().and_then(|credentials| credentials.thread());
+    let thread = calling_thread(volume);
     let now = volume.env.monotonic();
     // A program that has not listed its files is not going through a tree.
     let is_miss = change.is_missing && patterns.listings.lock().all.contains(change.ino);
-    let resumed = patterns.trees.lock().resume(thread, now);
-    let walk = match resumed {
-        Some(walk) => walk,
-        None if is_miss => patterns.trees.lock().begin(thread, now),
-        None => return,
-    };
+    // The change of a directory counts as one within it. The last step of a walk would otherwise widen the tree.
+    let mut path = if is_miss { volume.refs.ancestors(change.ino) } else { Vec::new() };
+    path.extend((is_miss && change.is_directory).then_some(change.ino));
+    let mut trees = patterns.trees.lock();
+    let Some(walk) = trees.resume(thread, now).or_else(|| is_miss.then(|| trees.begin(thread, now))) else { return };
     let mut progress = walk.progress.lock();
     progress.makes_links |= change.kind == ChangeKind::Link;
     // cp(1) also sets the attributes of its copies, which are not in the tree.
     progress.changes_directories |= change.kind == ChangeKind::Removal || change.is_directory && is_miss;
     let is_hit = progress.note_change(change.ino);
-    let mut is_due = false;
-    if is_miss && !is_hit {
-        // The change of a directory counts as one within it. The last step of a walk would otherwise widen the tree.
-        let mut path = volume.refs.ancestors(change.ino);
-        path.extend(change.is_directory.then_some(change.ino));
-        is_due = progress.note_miss(path);
-    }
-    drop(progress);
+    let is_due = is_miss && !is_hit && progress.note_miss(path, |dir| trees.has_opened(thread, dir));
+    drop((progress, trees));
     walk.progressed.notify_one();
     if is_due && let Ok(prefetching) = walk.prefetching.clone().try_lock_owned() {
         patterns.submit(PrefetchJob::Tree { walk, _prefetching: prefetching });
@@ -156,26 +169,38 @@ struct Entry<'a> {
     parent: (InodeNo, GrantSeq),
 }
 
-/// Runs until it has covered the tree, the walk has ended, or `stop` is ready. An unmount or a restart of the daemon
-/// waits for this function.
+/// Runs until the walk has ended, or `stop` is ready. An unmount or a restart of the daemon waits for this function.
 pub(super) async fn run(volume: &Volume, walk: &TreeWalk, stop: impl Future<Output = ()>) {
     let mut stop = pin!(stop);
-    let mut cursors = Vec::new();
-    loop {
-        let missed = walk.progress.lock().take_missed_directories();
+    let (mut cursors, mut tree) = (Vec::new(), 0);
+    // The inodes whose glocks the prefetch has requested, with the time of that, the oldest first.
+    let mut requested = VecDeque::new();
+    while stop.as_mut().now_or_never().is_none() {
+        let now = volume.env.monotonic();
+        let (missed, allowance, time_left) = {
+            let mut progress = walk.progress.lock();
+            if std::mem::replace(&mut tree, progress.tree) != tree {
+                cursors.clear();
+            }
+            (progress.take_missed_directories(), progress.allowance().min(BATCH_MAX), progress.time_left(now))
+        };
+        while let Some((ino, _)) = requested.pop_front_if(|(_, at)| time_left.is_zero() || *at + UNUSED_MAX <= now) {
+            if walk.progress.lock().is_unused(ino) {
+                volume.glocks.demote_queue().add_idle(Name::inode(ino));
+            }
+        }
+        if time_left.is_zero() {
+            return;
+        }
         for dir in missed {
             if let Some(reference) = volume.refs.hold_if_referenced(dir) {
                 cursors.push(Cursor::new(dir, reference));
             }
         }
-        if cursors.is_empty() || stop.as_mut().now_or_never().is_some() {
-            return;
-        }
-        let allowance = walk.progress.lock().allowance().min(BATCH_MAX);
-        if allowance == 0 {
-            match select(pin!(walk.progressed.notified()), select(volume.env.sleep(PAUSE_MAX), stop.as_mut())).await {
-                Either::Left(_) => continue,
-                Either::Right(_) => return,
+        if cursors.is_empty() || allowance == 0 {
+            match select(stop.as_mut(), select(pin!(walk.progressed.notified()), volume.env.sleep(time_left))).await {
+                Either::Left(_) => return,
+                Either::Right(_) => continue,
             }
         }
         let mut batch = Vec::new();
@@ -192,7 +217,7 @@ pub(super) async fn run(volume: &Volume, walk: &TreeWalk, stop: impl Future<Outp
                 }
             }
         }
-        lock_and_read(volume, &batch).await;
+        requested.extend(lock_and_read(volume, &batch).await.into_iter().map(|ino| (ino, now)));
         for entry in batch.into_iter().rev() {
             // Otherwise a peer may have removed and freed the subdirectory before this node locked it.
             let (parent, since) = entry.parent;
@@ -231,6 +256,9 @@ async fn read_entries<'a>(
     let mut progress = walk.progress.lock();
     for DirEntry { ino, kind, .. } in found {
         let is_directory = kind == FileKind::Directory;
+        if is_directory && !progress.is_recursive {
+            continue;
+        }
         let mode = if is_directory && !progress.changes_directories { Mode::Shared } else { Mode::Exclusive };
         progress.note_prefetch(ino, mode == Mode::Exclusive);
         let subdirectory = is_directory.then(|| Cursor::new(ino, volume.refs.hold(ino)));
@@ -239,13 +267,24 @@ async fn read_entries<'a>(
     Ok(Some(entries))
 }
 
-async fn lock_and_read(volume: &Volume, batch: &[Entry<'_>]) {
-    // The holders are shared, so the thread can read an inode while its glock is being converted.
-    let lock = async |entry: &Entry<'_>| match entry.mode {
-        Mode::Exclusive => drop(volume.glocks.lock_for_node(Name::inode(entry.ino)).await),
-        _ => drop(volume.glocks.lock(Name::inode(entry.ino), Mode::Shared).await),
-    };
-    let missing = batch.iter().filter(|entry| !volume.glocks.has(Name::inode(entry.ino), entry.mode));
-    with_lock_timeout(&volume.env, LOCK_TIMEOUT, join_all(missing.map(lock)).map(Ok)).await.ok();
+/// Returns the inodes whose exclusive glocks it has requested. Shared glocks come first: they reveal the sizes, and the
+/// peers keep their caches.
+async fn lock_and_read(volume: &Volume, batch: &[Entry<'_>]) -> Vec<InodeNo> {
+    let glocks = &volume.glocks;
+    let wanted = Vec::from_iter(batch.iter().filter(|entry| !glocks.has(Name::inode(entry.ino), entry.mode)));
+    let share = async |entry: &&Entry<'_>| drop(glocks.lock(Name::inode(entry.ino), Mode::Shared).await);
+    let missing = wanted.iter().filter(|entry| !scan::is_granted(volume, entry.ino));
+    with_lock_timeout(&volume.env, LOCK_TIMEOUT, join_all(missing.map(share)).map(Ok)).await.ok();
     scan::read_dinodes(volume, &Vec::from_iter(batch.iter().map(|entry| entry.ino))).await;
+
+    let is_small = |ino: &InodeNo| {
+        let dinode = volume.blocks(*ino).cached_dinode(*ino).filter(|_| scan::is_granted(volume, *ino));
+        dinode.is_some_and(|dinode| dinode.size <= FILE_BYTES_MAX)
+    };
+    let changed = Vec::from_iter(wanted.iter().filter(|entry| entry.mode == Mode::Exclusive).map(|entry| entry.ino));
+    // The holders are shared, so the thread can read an inode while its glock is being converted.
+    let upgrade = async |ino| drop(glocks.lock_for_node(Name::inode(ino)).await);
+    let small = changed.iter().copied().filter(is_small);
+    with_lock_timeout(&volume.env, LOCK_TIMEOUT, join_all(small.map(upgrade)).map(Ok)).await.ok();
+    changed
 }

@@ -46,6 +46,7 @@ impl Service for Handlers {
     }
 
     async fn opendir(&self, node: FuseNodeId) -> Option<u64> {
+        self.fs.note_opendir(self.inode(node).ok()?);
         self.coherence.open_directory(node).await
     }
 

@@ -48,6 +48,7 @@ async fn list(fs: &Fs, dir: InodeNo) -> Vec<DirEntry> {
         entries.extend((!entry.is_special()).then(|| entry.clone()));
         true
     };
+    fs.note_opendir(dir);
     fs.readdirplus(dir, 0, &mut add).await.unwrap();
     entries
 }
@@ -152,6 +153,67 @@ pub fn unmount_time(directories: usize) -> Micros {
         own.fs.unmount().await.unwrap();
         sim.now() - began
     })
+}
+
+/// What a cleanup has cost the peer, which has used the files that remain.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct CleanupCost {
+    /// The glocks that the peer has to request again for the files of another directory.
+    pub lost_beside: u64,
+    /// The same for large files beside the removed ones.
+    pub lost_large: u64,
+    /// The exclusive glocks of small files that the cleaning node has kept.
+    pub kept: u64,
+}
+
+/// Removes most files of two directories without opening their parent, as `rm a/*.old b/*.old` does. With `stays_busy`,
+/// the thread then keeps changing a file of its own.
+#[must_use]
+pub fn cleanup_cost(stays_busy: bool) -> CleanupCost {
+    simulate(move |sim| async move {
+        let (own, peer) = (Node::mount(&sim, 0).await, Node::mount(&sim, 1).await);
+        let parent = peer.directories[0];
+        let mut kept = Vec::new();
+        for name in ["a", "b", "beside"] {
+            let dir = peer.fs.mkdir(parent, name.as_bytes(), 0o755, CALLER).await.unwrap().ino;
+            for number in 0..68 {
+                let name = format!("{number}.{}", if number < 60 { "old" } else { "db" });
+                let ino = peer.fs.mknod(dir, name.as_bytes(), 0o100_644, (0, 0), CALLER).await.unwrap().ino;
+                kept.extend((number >= 60).then_some(ino));
+            }
+        }
+        let (large, small, beside) = (&kept[..8], &kept[8..16], &kept[16..]);
+        for ino in large {
+            peer.fs.setattr(*ino, &SetAttr { size_bytes: Some(1 << 20), ..SetAttr::default() }, CALLER).await.unwrap();
+        }
+        peer.fs.sync().await.unwrap();
+        for name in ["a", "b"] {
+            let dir = own.fs.lookup(parent, name.as_bytes()).await.unwrap().ino;
+            for file in list(&own.fs, dir).await.iter().filter(|file| file.name.ends_with(b".old")) {
+                sim.sleep(CALL_TIME).await;
+                own.fs.unlink(dir, &file.name).await.unwrap();
+            }
+        }
+        for _ in 0..if stays_busy { 14 } else { 4 } {
+            sim.sleep(500 * MS).await;
+            if stays_busy {
+                own.fs.setattr(own.file, &SetAttr { uid: Some(7), ..SetAttr::default() }, CALLER).await.unwrap();
+            }
+        }
+        let lost_beside = traffic_of_reads(&peer, &own, beside).await.0;
+        let lost_large = traffic_of_reads(&peer, &own, large).await.0;
+        CleanupCost { lost_beside, lost_large, kept: traffic_of_reads(&peer, &own, small).await.1 }
+    })
+}
+
+/// The lock requests that `reader` makes to read `inodes`, and the demote requests that `other` gets for that.
+async fn traffic_of_reads(reader: &Node, other: &Node, inodes: &[InodeNo]) -> (u64, u64) {
+    let counts = || (reader.fs.stats().locks.requests, other.fs.stats().locks.demote_requests);
+    let before = counts();
+    for ino in inodes {
+        reader.fs.read(*ino, 0, 1).await.unwrap();
+    }
+    (counts().0 - before.0, counts().1 - before.1)
 }
 
 fn simulate<T, F>(scenario: impl FnOnce(Arc<Simulation>) -> F) -> T

@@ -161,6 +161,13 @@ fn changing_15_files_of_a_tree_leaves_most_glocks_with_the_peer() {
     assert!((15..=4 * 15).contains(&cost.demotions), "{cost:?}");
 }
 
+#[test]
+fn a_cleanup_leaves_the_other_files_with_the_peer() {
+    for stays_busy in [false, true] {
+        assert_eq!(trees::cleanup_cost(stays_busy), trees::CleanupCost::default(), "busy: {stays_busy}");
+    }
+}
+
 /// The prefetch would wait one second for the next change.
 #[test]
 fn an_unmount_does_not_wait_for_the_prefetch_of_a_tree() {
