@@ -1,4 +1,4 @@
-//! The faults that are on record for a volume: corruption, unreadable blocks, and lost changes and locks.
+//! The faults that are on record for a volume: corruption, unreadable blocks, lost changes and locks, and pauses.
 
 use serde::{Deserialize, Serialize};
 
@@ -54,6 +54,19 @@ pub struct Report {
     pub loss: Option<Loss>,
     /// The blocks that it could not read.
     pub unreadable: Option<Unreadable>,
+    /// A harmful pause of its machine. Releases before 0.6.0 ignore it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub pause: Option<Pause>,
+}
+
+/// A virtual machine has continued with outdated caches, because its clocks did not show that it had been paused.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Pause {
+    /// When the node was mounted again, in seconds since 1970.
+    pub time_s: u64,
+    /// The machine has gone back in time, and may have repeated writes. Otherwise it was evicted during the pause.
+    pub was_reverted: bool,
 }
 
 /// The blocks that a node could not read.
@@ -99,7 +112,7 @@ impl Report {
 
     /// Whether the mount has no fault.
     pub const fn is_empty(&self) -> bool {
-        self.loss.is_none() && self.unreadable.is_none()
+        self.loss.is_none() && self.unreadable.is_none() && self.pause.is_none()
     }
 
     /// Updates the report of a mount that has ended: it refuses no changes, and no process uses it.

@@ -58,6 +58,10 @@ impl FaultRow {
             }
             rows.extend(rest("unreadable", unreadable.block_count, unreadable.blocks.len()));
         }
+        if let Some(pause) = report.pause {
+            let fault = if pause.was_reverted { "reverted" } else { "evicted in a pause" };
+            rows.push(row(fault, String::new(), String::new()));
+        }
         rows
     }
 }

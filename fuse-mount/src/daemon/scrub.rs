@@ -16,6 +16,7 @@ use node::linux::clock::Clock;
 use node::runtime::ClusterHandle;
 use parking_lot::Mutex;
 use rustix::io::Errno;
+use tokio::runtime::Runtime;
 use tokio::sync::{oneshot, watch};
 use tokio::time::timeout;
 
@@ -33,6 +34,8 @@ const RECORD_EVERY: Duration = Duration::from_secs(1);
 const FINAL_ATTEMPTS_MAX: u32 = 6;
 /// How long a cancellation waits for the steps in flight. Only a hung disk or peer delays them that much.
 const CANCEL_MAX: Duration = Duration::from_secs(5);
+/// The rate of the scrub after a revert, which is the default of `lunfs scrub`.
+const AFTER_REVERT_BYTES_PER_S: u64 = 64 << 20;
 
 pub(crate) struct ScrubRunner {
     fs: Arc<Fs>,
@@ -114,6 +117,19 @@ impl ScrubRunner {
             }
         }
         Ok(report)
+    }
+
+    /// Starts a scrub if the machine was reverted, because it may have written outdated blocks over newer ones.
+    pub(super) fn start_after_revert(self: &Arc<Self>, runtime: &Runtime) {
+        let _entered = runtime.enter();
+        if self.faults.follows_revert()
+            && let Err(ErrorReply { message, .. }) = self.start(false, AFTER_REVERT_BYTES_PER_S)
+        {
+            tracing::error!(
+                error = message,
+                "cannot scrub the volume after the revert; run lunfs scrub on another node"
+            );
+        }
     }
 
     /// The bytes that the running scrub has read.

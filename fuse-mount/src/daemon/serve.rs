@@ -121,6 +121,7 @@ impl ActiveMount {
         let faults = FaultPublisher::start(runtime, sources, &plan.paths.target);
         let roster = events.map(|events| Arc::clone(&events.roster));
         let scrubber = Arc::new(ScrubRunner::new(volume, faults.clone(), roster.clone()));
+        scrubber.start_after_revert(runtime);
         let lock_lister = LockLister::new(volume);
         let usage = UsageMeter::new(&volume.fs, &attached.session.in_flight(), &scrubber);
         if let Some(cluster) = volume.cluster() {

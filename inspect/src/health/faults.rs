@@ -1,6 +1,6 @@
 //! Describes the faults on record, for `lunfs status`, `lunfs doctor` and `lunfs clear`.
 
-use control::faults::{Faults, Report, Unreadable};
+use control::faults::{Faults, Pause, Report, Unreadable};
 use control::loss::Loss;
 use fs_core::attr::Timestamp;
 use monitor::Health;
@@ -34,6 +34,7 @@ pub(crate) fn describe(faults: &Faults, place: &str, device: &str) -> Vec<Descri
     for report in &faults.reports {
         all.extend(report.loss.iter().map(|loss| lost(report, loss, place)));
         all.extend(report.unreadable.iter().map(|blocks| unreadable(report, blocks, place)));
+        all.extend(report.pause.map(|pause| paused(report, pause, place)));
     }
     all.extend(faults.unknown.iter().map(|reason| Description {
         health: Health::Degraded,
@@ -121,6 +122,32 @@ fn unreadable(report: &Report, unreadable: &Unreadable, place: &str) -> Descript
             "Check the disk and its paths on that node (dmesg), restore the affected files from a backup, then run: \
              lunfs clear {place}"
         ),
+        is_urgent: false,
+    }
+}
+
+fn paused(report: &Report, pause: Pause, place: &str) -> Description {
+    let (node, time) = (subject(&report.node), time(pause.time_s));
+    let (summary, detail, remedy) = if pause.was_reverted {
+        (
+            "has gone back in time",
+            "was reverted to a snapshot of its memory, and may have repeated old writes. It mounted the volume again \
+             and started a scrub",
+            "Check in 'lunfs events' that the scrub has finished, verify the files that have changed since the snapshot",
+        )
+    } else {
+        (
+            "may have served stale data after a pause",
+            "was evicted while its machine was paused. Its programs could read outdated data until it noticed that. It \
+             mounted the volume again",
+            "Check the results of those programs, raise dead_after above the longest pause",
+        )
+    };
+    Description {
+        health: Health::Degraded,
+        summary: format!("{} {summary}", lowercase_first(&node)),
+        detail: format!("{node} {detail} at {time}."),
+        remedy: format!("{remedy}, then run: lunfs clear {place}"),
         is_urgent: false,
     }
 }

@@ -20,6 +20,7 @@ mod joining;
 pub mod layers;
 mod member;
 mod non_member;
+pub mod pause_notes;
 mod pauses;
 pub mod ports;
 pub mod progress;

@@ -212,7 +212,13 @@ impl Core {
             Action::Suspend { is_evicted } => self.suspend(member, is_evicted),
             Action::TakeOver(predecessor) => self.take_over(member.clone(), predecessor),
             Action::CloseGate => self.gate.close_for_good(),
-            Action::Stop(cause) => self.stop(cause),
+            Action::Stop(cause) => {
+                // A node that resumes has kept its locks, so its caches were valid.
+                if matches!(cause, StopCause::Evicted(_)) && self.gate.has_unconfirmed_pause() {
+                    member.fencer().on_evicted_during_pause();
+                }
+                self.stop(cause);
+            }
             Action::EndLocks => self.end_locks(),
             Action::AfterDrain(signal) => self.after_drain(member.clone(), signal),
         }
@@ -364,7 +370,8 @@ fn log_stop(cause: StopCause) {
             return tracing::error!(
                 "this node has stopped, because its machine has gone back in time: it was reverted to a snapshot, \
                  resumed from an old saved state or cloned with its memory. The volume is mounted again; restart its \
-                 programs. Writes that were in flight at the snapshot may have been repeated, so run: lunfs scrub"
+                 programs. Writes that were in flight at the snapshot may have been repeated, so the next mount \
+                 starts a scrub"
             );
         }
         StopCause::Withdrawn { remounts: true } => {

@@ -90,6 +90,13 @@ impl Gate {
         }
     }
 
+    /// Whether the machine was paused, and no heartbeat has confirmed the lease since.
+    pub(super) fn has_unconfirmed_pause(&self) -> bool {
+        self.note_pauses();
+        let state = self.state.lock();
+        state.renewals < state.writes_from
+    }
+
     pub(super) fn set_limits(&self, drain: Duration, stall: Duration) {
         self.state.lock().limits = (drain, stall);
     }
@@ -382,9 +389,9 @@ mod tests {
         clock.1.store(1, Ordering::Relaxed);
         let mut write = Box::pin(gate.run_write(Operation::Write, async { Ok(()) }));
         for _ in 0..2 {
-            assert!((&mut write).now_or_never().is_none());
+            assert!((&mut write).now_or_never().is_none() && gate.has_unconfirmed_pause());
             renew();
         }
-        assert!(write.now_or_never().is_some());
+        assert!(write.now_or_never().is_some() && !gate.has_unconfirmed_pause());
     }
 }

@@ -177,6 +177,9 @@ pub trait Fencer: Any + Send + Sync {
     #[doc(hidden)]
     fn on_reverted(&self) {}
 
+    /// The node has lost its locks while the machine was paused, so programs may have read outdated caches.
+    fn on_evicted_during_pause(&self) {}
+
     /// If this host has just booted: how long a mount that begins now waits for late peers and networks.
     #[doc(hidden)]
     fn boot_wait(&self) -> Option<Duration> {

@@ -197,6 +197,10 @@ fn a_node_that_has_gone_back_in_time_stops_and_rejoins_only_without_its_original
     assert_eq!((read(&reverted), daemon_at(peer.dir())), ("synced".to_owned(), peer_daemon));
     write(&peer, "later");
     assert_eq!(read(&reverted), "later");
+    until("the peer reports the revert and its scrub", WAIT_MAX, || {
+        let status = lunfs("status", peer.dir()).stdout;
+        status.contains("Node reverted was reverted to a snapshot") && status.contains("on reverted, 0 bad blocks")
+    });
     run(need::lunfs(), ["umount".as_ref(), reverted.dir().as_os_str()]);
     peer.umount();
     array.volume.assert_clean();

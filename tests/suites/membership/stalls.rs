@@ -12,6 +12,7 @@ use lunfs_tests::mounts::Mounts;
 use lunfs_tests::need;
 use lunfs_tests::nodes::{Cut, Io};
 use lunfs_tests::quota::quota;
+use lunfs_tests::scratch::Scratch;
 use lunfs_tests::watchdog::Watchdog;
 use serde_json::Value;
 
@@ -186,6 +187,67 @@ fn only_the_locks_of_an_unfenced_node_wait_and_it_resumes_with_them() {
     run(need::lunfs(), ["evict".as_ref(), nodes.dir(1).as_os_str(), "node0".as_ref(), "--confirm-dead".as_ref()]).ok();
     assert_eq!(std::fs::read_to_string(&log).unwrap(), "opened\nresumed\nsynced\n");
     drop(nodes.mounts.remove(0));
+    nodes.end();
+}
+
+/// Gives this machine an RTC, which the test sets.
+struct Rtc;
+
+impl Rtc {
+    /// Covers `/sys/class` with a copy that has the RTC. `dir` is an empty directory, in which it is prepared.
+    fn attach(dir: &Path) -> Self {
+        if !cluster::fence::watchdog::is_guest() {
+            need::skip("only a virtual machine reads its RTC");
+        }
+        let script = r#"mount --make-private -t tmpfs class "$1"; trap 'umount --lazy "$1"' EXIT
+            for class in $(ls /sys/class | grep -vx rtc); do
+                mkdir "$1/$class"; mount --bind "/sys/class/$class" "$1/$class"
+            done
+            mkdir -p "$1/rtc/rtc0"; echo 1000 >"$1/rtc/rtc0/since_epoch"; mount --rbind "$1" /sys/class"#;
+        bash(script, [dir]).ok();
+        Self
+    }
+
+    /// Keeps the length of the file, so that a concurrent read gets a whole number.
+    fn set(&self, seconds: u16) {
+        let mut file = std::fs::File::options().write(true).open("/sys/class/rtc/rtc0/since_epoch").unwrap();
+        file.write_all(seconds.to_string().as_bytes()).unwrap();
+    }
+}
+
+impl Drop for Rtc {
+    fn drop(&mut self) {
+        run("umount", ["--lazy", "/sys/class"]);
+    }
+}
+
+#[test]
+fn a_node_records_a_fault_only_if_it_has_lost_its_locks_during_a_pause() {
+    const FAULT: &str = "Node node0 was evicted while its machine was paused";
+    let _watchdog = Watchdog::minutes("an eviction during a pause", 5);
+    need::root_and_fuse();
+    let scratch = Scratch::new("pause-rtc");
+    let rtc = Rtc::attach(scratch.dir());
+    let Some(nodes) = Mounts::apart("pause-fault", 2) else { return };
+    let lunfs = |node, words: &str| bash(&format!(r#""$1" {words}"#), [need::lunfs(), &nodes.dir(node)]);
+    let status = |node| lunfs(node, r#"status "$2""#).stdout;
+    for (seconds, is_fenced) in [(2000, false), (3000, true)] {
+        let processes = Processes::of(&nodes, 0);
+        processes.signal("STOP");
+        wait_until_unfenced(&nodes);
+        if is_fenced {
+            lunfs(1, r#"evict "$2" node0 --confirm-dead"#).ok();
+        }
+        rtc.set(seconds);
+        processes.signal("CONT");
+        until("node0 works again", WAIT_MAX, || bash(r#"touch "$1/file"; sync "$1/file""#, [nodes.dir(0)]).status == 0);
+        assert_eq!(status(0).contains(FAULT), is_fenced, "{}", status(0));
+    }
+    lunfs(0, r#"restart "$2""#).ok();
+    until("the peer reports the fault", WAIT_MAX, || status(1).contains(FAULT));
+    assert!(lunfs(0, r#"clear "$2""#).ok().stdout.contains("evicted in a pause"));
+    lunfs(0, r#"restart "$2""#).ok();
+    assert!(!status(0).contains(FAULT), "{}", status(0));
     nodes.end();
 }
 

@@ -1,5 +1,5 @@
-//! Publishes the faults of this mount (lost changes, unreadable blocks) in a table in the cluster area, and serves the
-//! commands that read and clear the faults of all nodes.
+//! Publishes the faults of this mount (lost changes, unreadable blocks, pauses) in a table in the cluster area, and
+//! serves the commands that read and clear the faults of all nodes.
 //!
 //! One task does all I/O, so at most one request waits for a hung disk, however many clients there are. Clients wait
 //! for the task with a timeout and then get the result of the last read. A mount without faults reads the disk only at
@@ -21,6 +21,7 @@ use fs_core::glock::service::{Kind, Name};
 use futures_util::future::OptionFuture;
 use mounts::faults::table::{FaultTable, Record};
 use mounts::faults::{corruption, now_s, shortened};
+use node::linux::pause_notes::PauseNote;
 use node::runtime::ClusterHandle;
 use parking_lot::Mutex;
 use tokio::runtime::Runtime;
@@ -54,6 +55,7 @@ pub(super) struct FaultSources {
 pub(crate) struct FaultPublisher {
     shared: Arc<Shared>,
     requests: mpsc::Sender<FaultRequest>,
+    note: Option<PauseNote>,
     task: AbortHandle,
 }
 
@@ -76,12 +78,18 @@ impl FaultPublisher {
     pub(super) fn start(runtime: &Runtime, sources: FaultSources, mounted_on: &Path) -> Self {
         let area = sources.cluster.as_ref().map(ClusterHandle::area);
         let mounted_on = mounted_on.to_string_lossy();
-        let own = Mutex::default();
+        let note = area.as_ref().and_then(PauseNote::read);
+        let own = Mutex::new(OwnFaults::after_pause(note));
         let others = Mutex::default();
         let shared = Arc::new(Shared { sources, mounted_on: shortened(&mounted_on), own, others });
         let (requests, received) = mpsc::channel(REQUESTS_MAX);
-        let task = FaultTask { shared: Arc::clone(&shared), area, published: None, logged: Report::default() };
-        Self { shared, requests, task: runtime.spawn(task.run(received)).abort_handle() }
+        let task = FaultTask { shared: Arc::clone(&shared), area, note, published: None, logged: Report::default() };
+        Self { shared, requests, note, task: runtime.spawn(task.run(received)).abort_handle() }
+    }
+
+    /// Whether this daemon is the first one after a revert of its machine.
+    pub(super) fn follows_revert(&self) -> bool {
+        self.note == Some(PauseNote::Reverted)
     }
 
     /// The faults of all nodes.
@@ -184,6 +192,8 @@ struct Published {
 struct FaultTask {
     shared: Arc<Shared>,
     area: Option<Area>,
+    /// The note of the previous node, until its fault is in the table.
+    note: Option<PauseNote>,
     published: Option<Published>,
     /// The latest report whose changes have been written to the event log.
     logged: Report,
@@ -256,6 +266,11 @@ impl FaultTask {
     /// Brings the table and the event log up to date with this mount's faults.
     async fn synchronize(&mut self) {
         let failure = self.sync_table().await.err();
+        if let Some(area) = &self.area
+            && self.note.take_if(|_| failure.is_none()).is_some()
+        {
+            PauseNote::remove(area);
+        }
         self.shared.others.lock().unknown = failure.map(|error| one_line(&error));
         let report = self.shared.current_report();
         for event in own::events(&self.logged, &report) {

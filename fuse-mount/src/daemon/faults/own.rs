@@ -4,8 +4,9 @@
 use std::collections::BTreeMap;
 
 use mounts::faults::{now_s, shortened};
+use node::linux::pause_notes::PauseNote;
 
-use crate::control::faults::{Report, Unreadable, UnreadableBlock};
+use crate::control::faults::{Pause, Report, Unreadable, UnreadableBlock};
 use crate::control::loss::Loss;
 
 /// Further unreadable blocks are only counted.
@@ -17,11 +18,18 @@ pub(super) struct OwnFaults {
     loss: Option<Loss>,
     unreadable: BTreeMap<u64, UnreadableBlock>,
     unreadable_time_s: u64,
+    /// The pause that has ended the previous node of this machine.
+    pause: Option<Pause>,
     /// The record of an earlier daemon.
     earlier: Report,
 }
 
 impl OwnFaults {
+    pub(super) fn after_pause(note: Option<PauseNote>) -> Self {
+        let pause = note.map(|note| Pause { time_s: now_s(), was_reverted: note == PauseNote::Reverted });
+        Self { pause, ..Self::default() }
+    }
+
     pub(super) fn set_loss(&mut self, mut loss: Option<Loss>) {
         for file in loss.iter_mut().flat_map(|loss| &mut loss.files) {
             file.path = shortened(&file.path);
@@ -79,7 +87,9 @@ impl OwnFaults {
             block_count: blocks.clone().count().max(earlier.block_count),
             blocks: blocks.take(LISTED_MAX).cloned().collect(),
         };
-        Report { loss, unreadable: Some(unreadable).filter(|it| it.block_count > 0), ..Report::default() }
+        // A revert can also have caused stale reads, so its record covers a later eviction.
+        let pause = self.earlier.pause.into_iter().chain(self.pause).max_by_key(|pause| pause.was_reverted);
+        Report { loss, unreadable: Some(unreadable).filter(|it| it.block_count > 0), pause, ..Report::default() }
     }
 }
 
@@ -95,6 +105,11 @@ pub(super) fn events(old: &Report, new: &Report) -> Vec<String> {
         } else if old.is_refusing() && !loss.is_refusing {
             events.push("accepts changes again".to_owned());
         }
+    }
+    if let Some(pause) = new.pause.filter(|_| new.pause != old.pause) {
+        let event =
+            if pause.was_reverted { "has gone back in time" } else { "was evicted while its machine was paused" };
+        events.push(event.to_owned());
     }
     // Logs only at powers of two, so that a failing disk does not flood the log.
     let count = |report: &Report| report.unreadable.as_ref().map_or(0, |it| it.block_count);

@@ -20,6 +20,7 @@ use super::{FenceMethodStatus, HostFencer, follow, power, reserve};
 use crate::engine::io::Input;
 use crate::linux::clock::now;
 use crate::linux::in_flight::Notes;
+use crate::linux::pause_notes::PauseNote;
 use crate::linux::{address_space, boot, reverts, supervisors};
 use crate::runtime::member::Member;
 use crate::runtime::platform::{Duty, Fencer};
@@ -179,6 +180,11 @@ impl Fencer for HostFencer {
 
     fn on_reverted(&self) {
         reverts::record(&self.area);
+        PauseNote::Reverted.write(&self.area);
+    }
+
+    fn on_evicted_during_pause(&self) {
+        PauseNote::Evicted.write(&self.area);
     }
 
     fn is_hanging(&self) -> bool {
