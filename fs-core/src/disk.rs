@@ -37,6 +37,17 @@ const WRITES_MAX_BYTES: usize = 8 << 20;
 /// A network disk transfers about this much for the price of one request: 250 MiB/s at 5,000 IOPS.
 const REQUEST_COST_BYTES: usize = 48 << 10;
 
+/// What a mount does with block checksums.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Checksums {
+    /// The volume has none.
+    Off,
+    /// They are written, but `fsck.gfs2` may have left wrong ones.
+    Unverified,
+    /// They are written and verified.
+    Verified,
+}
+
 /// A block device, addressed in filesystem blocks.
 pub struct Disk {
     device: Arc<dyn BlockDevice>,
@@ -45,8 +56,9 @@ pub struct Disk {
     cached_block_count: AtomicU64,
     /// Whether this node has withdrawn from the volume.
     pub health: Health,
-    /// Block checksums are written and verified.
+    /// Block checksums are written.
     checksums: AtomicBool,
+    verifies_checksums: AtomicBool,
     /// The highest block version that this node has seen; the next write uses one above it.
     version: AtomicU32,
     pub(crate) meter: Meter,
@@ -77,6 +89,7 @@ impl Disk {
             cached_block_count,
             health: Health::default(),
             checksums: AtomicBool::new(false),
+            verifies_checksums: AtomicBool::new(false),
             version: AtomicU32::new(0),
             meter: Meter::default(),
             unreadable: UnreadableBlocks::default(),
@@ -118,15 +131,16 @@ impl Disk {
         now
     }
 
-    /// Whether block checksums are written and verified.
+    /// Whether block checksums are written.
     #[must_use]
     pub fn checksums(&self) -> bool {
         self.checksums.load(Ordering::Relaxed)
     }
 
     /// Sets whether block checksums are written and verified.
-    pub fn set_checksums(&self, on: bool) {
-        self.checksums.store(on, Ordering::Relaxed);
+    pub fn set_checksums(&self, checksums: Checksums) {
+        self.checksums.store(checksums != Checksums::Off, Ordering::Relaxed);
+        self.verifies_checksums.store(checksums == Checksums::Verified, Ordering::Relaxed);
     }
 
     /// The version for the next write of a block: above every version that was read, and never zero, which means "no
@@ -284,7 +298,7 @@ impl Disk {
     /// `Corrupt`.
     pub fn check_meta(&self, addr: BlockAddr, block: &[u8], kind: BlockKind) -> Result<(), FsError> {
         meta::check(addr, block, kind)?;
-        if self.checksums() {
+        if self.verifies_checksums.load(Ordering::Relaxed) {
             meta::verify(addr, block)?;
             self.observe_version(meta::header(block).map_or(0, |header| header.version.get()));
         }

@@ -25,6 +25,7 @@ mod directory_quotas;
 mod entries;
 mod flags;
 mod freeze;
+mod in_use;
 mod inodes;
 pub mod journals;
 mod lifecycle;
@@ -61,6 +62,8 @@ pub struct Fs {
     shipping: shipping::Shipping,
     /// Held shared by the steps of tree copies.
     copying: tokio::sync::RwLock<()>,
+    /// Whether the unmount may clear the in-use mark; `None` until the host has decided. Held while the mark changes.
+    clears_mark: tokio::sync::Mutex<Option<bool>>,
     /// The directories in which tree copies are being made.
     scratch_directories: parking_lot::Mutex<Vec<InodeNo>>,
 }

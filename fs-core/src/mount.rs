@@ -18,7 +18,7 @@ use crate::alloc::trim::TrimExclusion;
 use crate::atime::{self, AccessTimes};
 use crate::cache::Cache;
 use crate::dir::CookieKey;
-use crate::disk::Disk;
+use crate::disk::{Checksums, Disk};
 use crate::env::Env;
 use crate::error::{CorruptKind, FsError};
 use crate::format::log::{StatfsDelta, Writer};
@@ -42,9 +42,11 @@ pub use crate::volume::orphan_scan::OrphanScan;
 use crate::volume::walks::Walks;
 use crate::volume::{Volume, groups};
 
+mod checksums;
 pub(crate) mod clean;
 pub mod counts;
 pub mod dead;
+pub mod in_use;
 pub(crate) mod jindex;
 mod journal_request;
 mod journals;
@@ -140,10 +142,12 @@ pub async fn mount(
     let early = Disk::new(device, superblock.block_size);
     let (journals, recovered, own) =
         journals::recover_and_take(&early, &superblock, &glocks, (&*env, &options, &others)).await?;
-    disk.set_checksums(recovered.checksums);
     let jid = u32::try_from(own).unwrap_or(u32::MAX);
-    let node_glock = lock_own_node(&env, &glocks, jid, mounts_frozen).await?;
     let count = u32::try_from(journals.len()).unwrap_or(u32::MAX);
+    let is_restored = recovered.checksums == Checksums::Unverified
+        && Box::pin(checksums::restore(early.device(), &glocks, (&env, &options), (jid, count))).await?;
+    disk.set_checksums(if is_restored { Checksums::Verified } else { recovered.checksums });
+    let node_glock = lock_own_node(&env, &glocks, jid, mounts_frozen).await?;
     let files = SystemInodes::find(&cache, &superblock, (own, count), options.quota).await?;
     groups::prefetch(&cache, &files.rindex).await?;
     let locations = groups::read(&*cache, &files.rindex, &disk).await?;
@@ -205,7 +209,6 @@ pub async fn mount(
         patience: PeerFreeTimeout::default(),
         walks: Walks::default(),
         label: Mutex::new(superblock.lock_table.clone()),
-        labelling: tokio::sync::Mutex::new(()),
         trimming: TrimExclusion::default(),
         cookies: CookieKey::new(&superblock.uuid),
         superblock,

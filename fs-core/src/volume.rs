@@ -86,8 +86,6 @@ pub struct Volume {
     pub quotas: Quotas,
     /// The current label. `superblock` has the label at the time of the mount.
     pub label: Mutex<String>,
-    /// Serializes changes of the label.
-    pub labelling: tokio::sync::Mutex<()>,
     /// Excludes trim batches, which make free blocks unavailable, and ENOSPC retries from each other.
     pub trimming: TrimExclusion,
     /// How often a change of content has cleared a setuid or setgid bit.

@@ -7,6 +7,8 @@ use std::time::SystemTime;
 use block::device::BlockDevice;
 use fs_core::addr::InodeNo;
 use fs_core::attr::Timestamp;
+use fs_core::check::checksums;
+use fs_core::check::report::Report;
 use fs_core::format::repair_state::RepairState;
 use pollster::block_on;
 
@@ -19,7 +21,7 @@ use crate::locate::superblock::{Identity, identify};
 use crate::locate::{self, groups, journal};
 use crate::overlay::Overlay;
 use crate::rebuild::{self, Input, Runs};
-use crate::report::{Actions, Observer, Problem, Risk, Severity};
+use crate::report::{Action, Actions, Observer, Problem, Risk, Severity};
 use crate::{reidentify, replay};
 
 /// Most repair passes. A repair can uncover further corruption, on three levels: superblock, resource groups and
@@ -190,7 +192,7 @@ impl Volume {
     pub fn plan(&self, check: &Check, observer: &dyn Observer) -> Result<Plan> {
         let mut plan = Plan { is_checked: true, ..self.plan_replay() };
         if !check.needs_repair() {
-            return Ok(plan);
+            return restore_checksums(plan, &check.report);
         }
         let view: Arc<dyn BlockDevice> = plan.repaired.clone();
         let mut identity = self.identity.clone();
@@ -235,8 +237,18 @@ impl Volume {
             plan.actions.push(action);
         }
         plan.repaired.absorb(&disk.changes)?;
-        Ok(plan)
+        restore_checksums(plan, &recheck.as_ref().unwrap_or(check).report)
     }
+}
+
+/// Adds to `plan` the restoration of the checksums, if `report` of the repaired volume allows one.
+fn restore_checksums(mut plan: Plan, report: &Report) -> Result<Plan> {
+    if let Some(stale) = &report.stale_checksums {
+        let restored = block_on(checksums::restore(&*plan.repaired, stale));
+        restored.map_err(|error| Error::Undecided(format!("cannot restore the checksums: {error}")))?;
+        plan.actions.push(Action::new(Risk::Routine, "update-marker", "restore the checksum marker"));
+    }
+    Ok(plan)
 }
 
 fn now() -> Timestamp {

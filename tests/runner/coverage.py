@@ -13,6 +13,7 @@ from suites import MOUNT_PACKAGE, UNIT, Metadata
 BUILD = ["Cargo.toml", "Cargo.lock", "rust-toolchain.toml", "tests/runner/rustc"]
 # What the tests on mounts share. They run the program `lunfs`.
 MOUNT_HARNESS = ["tests/Cargo.toml", "tests/src", "tests/kit", "tests/manifest", "tests/suites/main.rs"]
+MOUNT_HARNESS += ["tests/clear-mark"]
 PROGRAM = "lunfs"
 # Parts of that program which only their own commands run.
 SEPARATE = {"csi": "csi_driver"}

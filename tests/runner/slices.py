@@ -49,7 +49,7 @@ TESTS = {
     "files-large": "big_directory big_files growing mount_smoke scale trim",
     "files-programs": "programs",
     "corruption-checker": "check_fsck check_memory check_rules damaged scrub_rules",
-    "corruption-repair": "format_golden fsck_command metadata_images repair scrub",
+    "corruption-repair": "foreign_tools format_golden fsck_command metadata_images repair scrub",
     "manual": "manual",
     "releases": "compatibility install packages service_upgrade",
 }

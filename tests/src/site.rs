@@ -106,10 +106,11 @@ impl Site {
         }
     }
 
-    /// Unmounts both nodes, and asserts that `fsck.gfs2 -n` finds nothing.
+    /// Unmounts both nodes, and asserts that the volume has no in-use mark and that `fsck.gfs2 -n` finds nothing.
     #[track_caller]
     pub fn umount(&self, mount: Mount) {
         self.umount_unchecked(mount);
+        assert!(!crate::volume::is_in_use(self.volume.image()), "the last unmount has left the in-use mark");
         self.volume.assert_clean();
     }
 

@@ -1,13 +1,15 @@
 //! Creates volumes with mkfs, and checks them with fsck.
 
 use std::ffi::OsString;
-use std::os::unix::fs::symlink;
+use std::os::unix::fs::{FileExt, symlink};
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
+use fs_core::format::superblock::{self, Superblock};
+
 use crate::command::{Outcome, run};
 use crate::need;
-use crate::scratch::remember;
+use crate::scratch::{Scratch, remember};
 
 /// Which filesystem is under test.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -134,12 +136,13 @@ impl Volume {
         }
     }
 
-    /// Has fsck.gfs2, or e2fsck, replay the journal and repair the volume. For lunfs, asserts that it is clean
-    /// afterwards.
+    /// Has fsck.gfs2, or e2fsck, replay the journal and repair the volume. For lunfs, it first clears the in-use mark,
+    /// and asserts that the volume is clean afterwards.
     #[track_caller]
     pub fn repair(&self) -> Outcome {
         match self.kind {
             Kind::Lunfs => {
+                clear_mark(&[&self.image]);
                 let run_fsck = || run("fsck.gfs2", ["-y".as_ref(), self.image.as_os_str()]).status_is(&[0, 1]);
                 let outcome = run_fsck();
                 // fsck.gfs2 frees orphans after it has counted, so its first pass leaves wrong totals in the statfs
@@ -164,10 +167,35 @@ pub fn make_by_gfs2(image: &Path, size: &str, extra: &[&str]) {
     run("mkfs.gfs2", args.chain([image.as_os_str()])).ok();
 }
 
-/// Asserts that `fsck.gfs2 -n` finds nothing in an image.
+/// Whether a raw image has the in-use mark, which GFS2's tools refuse.
+#[must_use]
+pub fn is_in_use(image: &Path) -> bool {
+    let mut bytes = [0; superblock::SIZE_BYTES];
+    let read = std::fs::File::open(image).and_then(|file| file.read_exact_at(&mut bytes, superblock::OFFSET_BYTES));
+    read.is_ok() && Superblock::parse(&bytes).is_ok_and(|found| found.is_in_use)
+}
+
+#[track_caller]
+fn clear_mark(arguments: &[&Path]) {
+    run(need::repository().join("tests/clear-mark"), arguments).ok();
+}
+
+/// Runs `fsck.gfs2 -n`. It gets a copy without the in-use mark of a volume that has crashed or was frozen.
+#[track_caller]
+pub fn fsck_gfs2(image: &Path) -> Outcome {
+    if !is_in_use(image) {
+        return run("fsck.gfs2", ["-n".as_ref(), image.as_os_str()]);
+    }
+    let scratch = Scratch::new("unmarked");
+    let copy = scratch.path("copy.img");
+    clear_mark(&[image, &copy]);
+    run("fsck.gfs2", ["-n".as_ref(), copy.as_os_str()])
+}
+
+/// Asserts that [`fsck_gfs2`] finds nothing in an image.
 #[track_caller]
 pub fn assert_fsck_clean(image: &Path) {
-    let outcome = run("fsck.gfs2", ["-n".as_ref(), image.as_os_str()]);
+    let outcome = fsck_gfs2(image);
     // All its complaints go to standard error, "Journal … is dirty" among them.
     assert!(
         outcome.status == 0 && outcome.stderr.trim().is_empty(),

@@ -19,6 +19,7 @@
 //! * Each rule has one function. A violation that is known to follow from another one is not reported, and neither is
 //!   anything about the blocks of an unreadable resource group.
 
+pub mod checksums;
 mod dinode;
 mod directory;
 mod duplicates;
@@ -53,7 +54,7 @@ use self::links::DirectoryParent;
 use self::map::BlockMap;
 pub use self::paths::paths;
 use self::read::{BATCH_BLOCKS, Image, Reader, kind_of};
-use self::report::{CheckStage, Report, Role, Tally, Watch};
+use self::report::{CheckStage, Report, Role, StaleChecksums, Tally, Watch};
 use self::rgrps::LoadedGroup;
 use self::rule::{Finding, Rule};
 use self::system::SystemDirectories;
@@ -156,6 +157,9 @@ impl<'a> VolumeChecker<'a> {
         // Another implementation preserves the checksum fields without updating them, and a block that awaits replay
         // may be torn.
         self.reader.set_checksums(marker.is_some() && journals.clean && journals.stamped);
+        if marker.is_none() && journals.clean && journals.stamped {
+            self.reader.collect_stale_checksums();
+        }
 
         let Some(loaded_groups) = self.read_groups(&system).await else { return self.tally.incomplete() };
         if self.tally.is_cancelled() {
@@ -300,7 +304,11 @@ impl<'a> VolumeChecker<'a> {
         let directories = self.directories.into_inner().len() as u64;
         let blocks_used = self.map.groups.iter().map(|group| u64::from(group.claimed_count())).sum();
         let blocks_total = self.map.blocks_total();
-        Report { directories, blocks_used, blocks_total, ..self.tally.finish() }
+        let report = self.tally.finish();
+        let first_group = self.map.groups.first().map(|group| group.location.addr);
+        let stale = self.reader.into_stale_checksums().zip(first_group).filter(|_| report.complete);
+        let stale_checksums = stale.map(|(blocks, first_group)| StaleChecksums { blocks, first_group });
+        Report { directories, blocks_used, blocks_total, stale_checksums, ..report }
     }
 }
 

@@ -1,12 +1,14 @@
 //! Reads blocks for the checker in batches, and merges nearby blocks into one transfer. An unreadable block does not
 //! fail the rest of its batch.
 
+use std::collections::BTreeSet;
 use std::ops::Deref;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 
 use block::device::{BlockDevice, DeviceError, IoBuf};
 use futures_util::StreamExt;
+use parking_lot::Mutex;
 
 use crate::blocks::{BlockImage, Blocks};
 use crate::error::{CorruptKind, FsError};
@@ -48,6 +50,8 @@ pub struct Reader {
     sector_bytes: u64,
     /// Block checksums are verified.
     checksums: AtomicBool,
+    /// If set, a wrong checksum is no error, and its block is added.
+    stale: OnceLock<Mutex<BTreeSet<BlockAddr>>>,
 }
 
 impl Reader {
@@ -56,7 +60,14 @@ impl Reader {
         let geometry = device.geometry();
         let block_count = geometry.size_bytes >> block_size.shift();
         let sector_bytes = u64::from(geometry.logical_sector_bytes.max(1));
-        Self { device, block_size, block_count, sector_bytes, checksums: AtomicBool::new(false) }
+        Self {
+            device,
+            block_size,
+            block_count,
+            sector_bytes,
+            checksums: AtomicBool::new(false),
+            stale: OnceLock::new(),
+        }
     }
 
     pub(super) fn device(&self) -> &dyn BlockDevice {
@@ -75,6 +86,14 @@ impl Reader {
         self.checksums.store(on, Ordering::Relaxed);
     }
 
+    pub(super) fn collect_stale_checksums(&self) {
+        self.stale.get_or_init(Mutex::default);
+    }
+
+    pub(super) fn into_stale_checksums(self) -> Option<Vec<BlockAddr>> {
+        self.stale.into_inner().map(|stale| stale.into_inner().into_iter().collect())
+    }
+
     /// Whether `addr` is a valid pointer target: after the superblock and within the device.
     pub(super) fn is_inside(&self, addr: BlockAddr) -> bool {
         addr > Superblock::addr(self.block_size) && addr.0 < self.block_count
@@ -84,6 +103,9 @@ impl Reader {
     pub(super) fn check(&self, addr: BlockAddr, block: &[u8], kind: BlockKind) -> Result<(), CorruptKind> {
         let checked = meta::check(addr, block, kind)
             .and_then(|()| if self.checksums.load(Ordering::Relaxed) { meta::verify(addr, block) } else { Ok(()) });
+        if let Some(stale) = self.stale.get().filter(|_| checked.is_ok() && meta::verify(addr, block).is_err()) {
+            stale.lock().insert(addr);
+        }
         checked.map_err(kind_of)
     }
 

@@ -110,6 +110,16 @@ pub struct Report {
     pub blocks_used: u64,
     /// Blocks that bitmaps describe.
     pub blocks_total: u64,
+    /// Present if the volume has lost its marker, and its checksums can be restored.
+    pub stale_checksums: Option<StaleChecksums>,
+}
+
+/// What a check has found out for the restoration of the checksums.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct StaleChecksums {
+    /// The metadata blocks whose checksums do not match.
+    pub blocks: Vec<BlockAddr>,
+    pub(super) first_group: BlockAddr,
 }
 
 impl Report {

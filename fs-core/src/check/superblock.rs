@@ -7,12 +7,12 @@ use super::rule::Rule;
 use crate::format::block_size::BlockSize;
 use crate::format::marker::{self, RawMarker};
 use crate::format::superblock::Superblock;
-use crate::mount;
+use crate::mount::system::read_superblock;
 use crate::types::BlockAddr;
 
 /// Reads the superblock; `None`, with a finding, when it is not usable.
 pub(super) async fn read(device: &dyn BlockDevice, tally: &Tally<'_>) -> Option<Superblock> {
-    match mount::read_superblock(device).await {
+    match read_superblock(device).await {
         Ok(superblock) => {
             check_lock_protocol(&superblock, tally);
             Some(superblock)

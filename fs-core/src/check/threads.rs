@@ -32,7 +32,7 @@ pub(super) async fn run<F: Future<Output = ()>>(count: usize, task: impl Fn() ->
     }
 }
 
-fn block_on(future: impl Future<Output = ()>) {
+pub(super) fn block_on(future: impl Future<Output = ()>) {
     let mut future = pin!(future);
     let waker = Waker::from(Arc::new(Unpark(thread::current())));
     while future.as_mut().poll(&mut Context::from_waker(&waker)) == Poll::Pending {

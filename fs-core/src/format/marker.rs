@@ -1,7 +1,7 @@
 //! Defines the lunfs marker, which declares the block checksums of a volume valid and locates the cluster area.
 //!
-//! It lies in the 64 KiB before the superblock, which `fsck.gfs2 -y` and `tunegfs2` zero. A volume that they have
-//! changed therefore has no marker, and its checksums are not trusted.
+//! It lies in the 64 KiB before the superblock, which `fsck.gfs2` zeroes unless it runs with `-n`. A volume that it may
+//! have changed therefore has no marker, and its checksums are not trusted until a check has restored them.
 
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 

@@ -1,5 +1,5 @@
-//! Parses and changes the superblock, whose only copy is at byte 65536. While a volume is mounted, only its label is
-//! written.
+//! Parses and changes the superblock, whose only copy is at byte 65536. While a volume is mounted, only its label and
+//! its [in-use mark](set_in_use) are written.
 
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
@@ -17,6 +17,8 @@ pub const SIZE_BYTES: usize = size_of::<RawSuperblock>();
 pub const FORMAT_MIN: u32 = 1801;
 /// Newest format, which new volumes get.
 pub const FORMAT_MAX: u32 = 1802;
+/// The in-use mark adds this to the format. That gives 1898 or 1899, the highest numbers that blkid takes for GFS2.
+const IN_USE_OFFSET: u32 = 97;
 /// `multihost_format` of every volume.
 pub const MULTIHOST_FORMAT: u32 = 1900;
 /// Size of the name fields, in bytes, including a terminating zero.
@@ -40,7 +42,7 @@ pub struct RawInum {
 pub struct RawSuperblock {
     /// Type 1.
     pub meta: RawMetaHeader,
-    /// 1801 or 1802.
+    /// 1801 or 1802; with the in-use mark, 1898 or 1899.
     pub fs_format: U32,
     /// 1900.
     pub multihost_format: U32,
@@ -78,11 +80,23 @@ const _: () = {
     assert!(core::mem::offset_of!(RawSuperblock, uuid) == 256);
 };
 
+impl RawSuperblock {
+    /// The format without the in-use mark, and whether it has that mark. `None` for an unknown number.
+    #[must_use]
+    pub fn format(&self) -> Option<(u32, bool)> {
+        let stored = self.fs_format.get();
+        let meanings = [(stored, false), (stored.wrapping_sub(IN_USE_OFFSET), true)];
+        meanings.into_iter().find(|(format, _)| (FORMAT_MIN..=FORMAT_MAX).contains(format))
+    }
+}
+
 /// A validated superblock.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Superblock {
     /// 1801 or 1802.
     pub fs_format: u32,
+    /// It has the [in-use mark](set_in_use).
+    pub is_in_use: bool,
     /// Block size.
     pub block_size: BlockSize,
     /// Directory of the system files.
@@ -110,6 +124,13 @@ impl Superblock {
         self.lock_proto.starts_with("fsck_")
     }
 
+    /// Whether `other` describes the same volume, with the same lock protocol.
+    #[must_use]
+    pub fn is_same_volume(&self, other: &Self) -> bool {
+        let identity = |it: &Self| (it.uuid, it.block_size, it.master, it.root);
+        identity(self) == identity(other) && self.lock_proto == other.lock_proto
+    }
+
     /// Parses and validates the bytes read from [`OFFSET_BYTES`].
     ///
     /// # Errors
@@ -119,10 +140,8 @@ impl Superblock {
         let corrupt = |kind: CorruptKind| kind.at(addr);
         meta::check(addr, bytes, BlockKind::SUPERBLOCK)?;
         let (raw, _) = RawSuperblock::ref_from_prefix(bytes).map_err(|_| corrupt(CorruptKind::ShortBlock))?;
-        let fs_format = raw.fs_format.get();
-        if !(FORMAT_MIN..=FORMAT_MAX).contains(&fs_format) {
-            return Err(corrupt(CorruptKind::FsFormat { found: fs_format }));
-        }
+        let (fs_format, is_in_use) =
+            raw.format().ok_or_else(|| corrupt(CorruptKind::FsFormat { found: raw.fs_format.get() }))?;
         if raw.multihost_format.get() != MULTIHOST_FORMAT {
             return Err(corrupt(CorruptKind::MultihostFormat { found: raw.multihost_format.get() }));
         }
@@ -132,6 +151,7 @@ impl Superblock {
         let inode = |inum: RawInum| InodeNo::new(inum.addr.get()).ok_or_else(|| corrupt(CorruptKind::NullInode));
         Ok(Self {
             fs_format,
+            is_in_use,
             block_size,
             master: inode(raw.master_dir)?,
             root: inode(raw.root_dir)?,
@@ -139,6 +159,16 @@ impl Superblock {
             lock_table: name(&raw.lock_table),
             uuid: raw.uuid,
         })
+    }
+}
+
+/// Sets or clears the *in-use mark* of the superblock at the start of `block`: a format number that `fsck.gfs2` and the
+/// kernel refuse. They cannot see the nodes of lunfs, and `fsck.gfs2` would erase their journals.
+pub fn set_in_use(block: &mut [u8], is_in_use: bool) {
+    if let Ok((raw, _)) = RawSuperblock::mut_from_prefix(block)
+        && let Some((format, _)) = raw.format()
+    {
+        raw.fs_format = (if is_in_use { format + IN_USE_OFFSET } else { format }).into();
     }
 }
 

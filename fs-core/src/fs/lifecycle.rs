@@ -49,6 +49,7 @@ impl Fs {
                 background_running: tokio::sync::Mutex::default(),
                 stop_demoting: tokio::sync::Notify::new(),
                 copying: tokio::sync::RwLock::default(),
+                clears_mark: tokio::sync::Mutex::default(),
                 scratch_directories: parking_lot::Mutex::default(),
             }))
         })
@@ -116,6 +117,7 @@ impl Fs {
 
     /// The last step of an unmount.
     async fn release_glocks(&self) {
+        Box::pin(self.release_in_use_mark()).await;
         let recall = self.volume.glocks.recall_all_delegations();
         // If a failed peer blocks a recall, the node keeps that directory's glock until it leaves the cluster.
         with_lock_timeout(&self.volume.env, mount::clean::LOCK_TIMEOUT, recall).await.ok();

@@ -157,7 +157,7 @@ impl Recovery<'_> {
         let orphans =
             super::head::orphan_groups(self.device, self.journal, head.header.blkno, head.header.sequence).await?;
         if mutant!(ReplayClosesFirst) {
-            self.write_header(&header, &orphans).await?;
+            self.write_header(&header, &orphans, head).await?;
         }
         match content {
             Some(content) => self.copy(content, 0, &plan.images).await?,
@@ -167,7 +167,7 @@ impl Recovery<'_> {
             self.device.flush().await?;
         }
         if !mutant!(ReplayClosesFirst) {
-            self.write_header(&header, &orphans).await?;
+            self.write_header(&header, &orphans, head).await?;
         }
         Ok(Replayed {
             blocks: plan.images.len() as u64,
@@ -180,11 +180,11 @@ impl Recovery<'_> {
         })
     }
 
-    /// Writes the header that closes the log.
-    async fn write_header(&self, header: &NewHeader, orphans: &OrphanGroups) -> Result<(), FsError> {
+    /// Writes the header that closes the log. It keeps the stamp of `head`, so that the checksums can be restored.
+    async fn write_header(&self, header: &NewHeader, orphans: &OrphanGroups, head: &Head) -> Result<(), FsError> {
         let size = self.journal.block_size();
         let mut block = IoBuf::zeroed(size.bytes());
-        if self.checksums_hold {
+        if self.checksums_hold || head.header.stamped {
             log::write_header(&mut block, header);
         } else {
             log::write_header_unstamped(&mut block, header);

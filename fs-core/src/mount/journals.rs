@@ -13,7 +13,7 @@ use super::system::system_file;
 use crate::blocks::read_dinode;
 use crate::cache::Cache;
 use crate::dir;
-use crate::disk::Disk;
+use crate::disk::{Checksums, Disk};
 use crate::env::Env;
 use crate::error::{CorruptKind, FsError, one_line};
 use crate::format::block_size::BlockSize;
@@ -137,14 +137,14 @@ async fn prefetch_indirect_blocks(cache: &Cache, dinode: &Dinode) {
 pub(super) struct Recovered {
     /// The position at which each journal continues.
     pub(super) heads: Vec<LogEnd>,
-    /// Whether block checksums can be trusted.
-    pub(super) checksums: bool,
+    /// How far block checksums can be trusted.
+    pub(super) checksums: Checksums,
     /// A journal was replayed, now or before this mount, so there may be orphans. The closing header of a replay does
     /// not show whether the replaying node went on to free them.
     pub(super) orphans_likely: bool,
     /// The counters in the statfs files are not to be trusted.
     pub(super) recount: bool,
-    /// Another implementation has closed a journal.
+    /// Another implementation has closed a journal, or has erased the marker.
     pub(super) foreign: bool,
     /// Kernel GFS2 wrote the head of a journal.
     pub(super) follows_kernel: bool,
@@ -198,9 +198,13 @@ async fn recover_journals(
     let marker = read_marker(device, superblock).await?;
     let marked = marker.is_some();
     // Another implementation that has written to the volume preserves the checksum fields without updating them.
-    let checksums = marked && heads.iter().all(|head| head.header.stamped);
+    let checksums = match (heads.iter().all(|head| head.header.stamped), marked) {
+        (true, true) => Checksums::Verified,
+        (true, false) => Checksums::Unverified,
+        (false, _) => Checksums::Off,
+    };
     let writable = !device.geometry().read_only;
-    if marked && !checksums {
+    if marked && checksums == Checksums::Off {
         tracing::warn!("another GFS2 implementation has written to the volume; block checksums are disabled");
         if writable && !options.read_only {
             remove_marker(device).await?;
@@ -216,7 +220,7 @@ async fn recover_journals(
         checksums,
         orphans_likely: false,
         recount: false,
-        foreign: false,
+        foreign: checksums == Checksums::Unverified,
         follows_kernel,
     };
     for (journal, head) in journals.iter().zip(heads) {
@@ -247,7 +251,7 @@ async fn recover_journals(
                 first: first_replay_target(marker.as_ref(), superblock.block_size),
                 end: BlockAddr(disk.block_count()),
             },
-            checksums_hold: checksums,
+            checksums_hold: checksums == Checksums::Verified,
             writer_jid: 0,
             now: env.now(),
         };
@@ -315,6 +319,7 @@ async fn inspect_journals(
             unreplayed.join(", ")
         );
     }
+    let checksums = if checksums { Checksums::Verified } else { Checksums::Off };
     Ok(Recovered { heads, checksums, orphans_likely: false, recount: false, foreign: false, follows_kernel: false })
 }
 

@@ -6,6 +6,7 @@ use crate::error::FsError;
 use crate::format::superblock::{
     LOCK_PROTOCOL, NAME_BYTES, OFFSET_BYTES, Superblock, set_lock_protocol, set_lock_table,
 };
+use crate::glock::service::{Mode, Name};
 use crate::mount::system::{REPAIR, read_superblock};
 use crate::types::Capabilities;
 use crate::volume::Volume;
@@ -71,16 +72,24 @@ fn check_protocol(superblock: &Superblock) -> Result<(), FsError> {
 /// The label of a mounted volume; may be empty. Another node may have changed it.
 ///
 /// # Errors
-/// Device errors, `Corrupt`.
+/// Device errors.
 pub async fn get(volume: &Volume) -> Result<String, FsError> {
-    if volume.glocks.is_shared() { of_device(&**volume.disk.device()).await } else { Ok(volume.label.lock().clone()) }
+    if volume.glocks.is_shared() {
+        match of_device(&**volume.disk.device()).await {
+            Ok(label) => *volume.label.lock() = label,
+            // The host reports an erased superblock. A withdrawal would lose the changes that are not committed.
+            Err(FsError::Corrupt { .. }) => {}
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(volume.label.lock().clone())
 }
 
 /// Sets the label durably. The superblock has one copy, of which one sector changes.
 ///
 /// # Errors
 /// `NotPermitted` without the capability; `Invalid` for an invalid label; `Unsupported` if the lock table belongs to
-/// another implementation, which finds its cluster by it; `ReadOnly`; device errors, `Corrupt`.
+/// another implementation, which finds its cluster by it; `ReadOnly`; device errors.
 pub async fn set(volume: &Volume, label: &[u8], capabilities: Capabilities) -> Result<(), FsError> {
     volume.check_writable()?;
     if !capabilities.system {
@@ -88,11 +97,11 @@ pub async fn set(volume: &Volume, label: &[u8], capabilities: Capabilities) -> R
     }
     let text = check(label)?;
     check_protocol(&volume.superblock)?;
-    let _labelling = volume.labelling.lock().await;
+    let _superblock = volume.glocks.lock(Name::SUPERBLOCK, Mode::Exclusive).await?;
     let addr = Superblock::addr(volume.block_size());
     let mut block = volume.disk.read(addr, 1).await?;
-    if Superblock::parse(&block)?.uuid != volume.superblock.uuid {
-        return Err(FsError::Invalid("the device now holds a different volume"));
+    if !Superblock::parse(&block).is_ok_and(|found| found.is_same_volume(&volume.superblock)) {
+        return Err(FsError::Invalid("the device no longer holds the superblock of this volume"));
     }
     set_lock_table(&mut block, text);
     volume.disk.write(addr, block, Durability::Durable).await?;

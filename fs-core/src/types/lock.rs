@@ -51,6 +51,12 @@ impl Name {
     /// Held exclusively by a mounting node while it examines all journals and takes one.
     pub const MOUNT: Self = Self { kind: Kind::NonDisk, number: 4 };
 
+    /// Held shared by each mounted node, and exclusively by the last one while it clears the in-use mark.
+    pub const IN_USE: Self = Self { kind: Kind::NonDisk, number: 5 };
+
+    /// Held exclusively to change the superblock.
+    pub const SUPERBLOCK: Self = Self { kind: Kind::NonDisk, number: 6 };
+
     /// The lock of an inode.
     #[must_use]
     pub const fn inode(ino: InodeNo) -> Self {

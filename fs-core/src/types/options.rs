@@ -33,6 +33,8 @@ pub struct MountOptions {
     pub synchronous: Synchronous,
     /// Whether file data is written before the transaction that adds its blocks to the file.
     pub data: DataOrder,
+    /// The longest time for which a mount checks the volume to restore its checksums after a run of `fsck.gfs2`.
+    pub checksum_restore_limit: Duration,
 }
 
 impl Default for MountOptions {
@@ -51,6 +53,8 @@ impl Default for MountOptions {
             new_owner: NewOwner::Maker,
             synchronous: Synchronous::Asked,
             data: DataOrder::Ordered,
+            // systemd ends a mount after 90 s, and joining the cluster may take 30 s of them.
+            checksum_restore_limit: Duration::from_secs(30),
         }
     }
 }

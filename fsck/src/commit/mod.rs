@@ -7,7 +7,7 @@
 //! | 3. Write the replayed blocks, then the log headers that close the journals | Replays again |
 //! | 4. Write the repaired blocks to a redo log in free space, then the pointer to it | Plans again |
 //! | 5. Write the repaired blocks in place | Applies the redo log |
-//! | 6. Clear the pointer, then the mark | Finds a consistent volume and clears the mark |
+//! | 6. Clear the pointer, then that mark and the in-use mark | Finds a consistent volume and clears the mark |
 //!
 //! If free space cannot hold the log, step 4 is skipped, and the next run repairs whatever state step 5 has left.
 
@@ -22,7 +22,7 @@ use fs_core::check::report::Report;
 use fs_core::format::block_size::BlockSize;
 use fs_core::format::meta::{self, BlockKind};
 use fs_core::format::repair_state::{self, RepairState};
-use fs_core::format::superblock::{RawSuperblock, Superblock};
+use fs_core::format::superblock::{self, RawSuperblock, Superblock};
 use pollster::block_on;
 use zerocopy::FromBytes;
 
@@ -106,7 +106,7 @@ impl Plan {
         let is_repair = !self.repaired.is_empty();
         let is_marked = is_repair || (undo.is_some() && !self.replayed.is_empty());
         let head = Superblock::addr(size).0;
-        let final_superblock = read_block(&*self.repaired, size, head)?;
+        let mut final_superblock = read_block(&*self.repaired, size, head)?;
         let replayed = self.replayed.addrs();
         let repaired = self.repaired.addrs();
         let is_unused = |addr: &u64| !self.repaired.contains(*addr) && !self.replayed.contains(*addr);
@@ -153,7 +153,8 @@ impl Plan {
         if is_marked || (self.is_checked && self.state != RepairState::default()) {
             block_on(RepairState::default().write(device))?;
         }
-        if is_marked {
+        if is_marked || Superblock::parse(&final_superblock).is_ok_and(|found| found.is_in_use) {
+            superblock::set_in_use(&mut final_superblock, false);
             writer.push(head, &final_superblock)?;
         }
         writer.flush()

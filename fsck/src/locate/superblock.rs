@@ -11,7 +11,7 @@ use fs_core::format::dinode::{Dinode, RawDinode};
 use fs_core::format::log::RawLogHeader;
 use fs_core::format::marker::{self, RawMarker};
 use fs_core::format::meta::{self, BlockKind};
-use fs_core::format::superblock::{self, FORMAT_MAX, FORMAT_MIN, MULTIHOST_FORMAT, RawInum, RawSuperblock};
+use fs_core::format::superblock::{self, FORMAT_MAX, MULTIHOST_FORMAT, RawInum, RawSuperblock};
 use pollster::block_on;
 use zerocopy::FromBytes;
 
@@ -84,8 +84,7 @@ impl Identity {
 
     /// The filesystem format; the newest if the field is corrupt.
     pub(crate) fn format(&self) -> u32 {
-        let recorded = self.raw.map(|raw| raw.fs_format.get());
-        recorded.filter(|format| (FORMAT_MIN..=FORMAT_MAX).contains(format)).unwrap_or(FORMAT_MAX)
+        self.raw.and_then(|raw| raw.format()).map_or(FORMAT_MAX, |(format, _)| format)
     }
 
     pub(crate) fn master(&self) -> Option<Link> {
@@ -143,7 +142,7 @@ pub fn identify(device: &Arc<dyn BlockDevice>) -> Result<Identity> {
     let marker = uuid.and_then(|uuid| RawMarker::parse(&marker_sector, uuid));
 
     // A valid marker shows that this format family wrote the volume last, so an unknown number is corruption.
-    let format = raw.map_or(FORMAT_MAX, |raw| raw.fs_format.get());
+    let format = raw.filter(|raw| raw.format().is_none()).map_or(FORMAT_MAX, |raw| raw.fs_format.get());
     if marker.is_none() && (FORMAT_MAX + 1..MULTIHOST_FORMAT).contains(&format) {
         return Err(Error::Undecided(format!("its format, {format}, may be newer than this release; upgrade lunfs")));
     }

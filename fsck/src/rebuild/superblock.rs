@@ -27,7 +27,11 @@ pub(super) fn repair(pass: &mut Pass<'_>, identity: &Identity, master: Link, roo
     let inum = |link: Link| RawInum { formal: link.formal.into(), addr: link.addr.into() };
     let raw = RawSuperblock {
         meta: RawMetaHeader::new(BlockKind::SUPERBLOCK),
-        fs_format: identity.format().into(),
+        // The in-use mark stays until the end of the commit.
+        fs_format: identity
+            .raw
+            .filter(|raw| raw.format().is_some())
+            .map_or(identity.format().into(), |raw| raw.fs_format),
         multihost_format: MULTIHOST_FORMAT.into(),
         block_size: size.bytes_u32().into(),
         block_size_shift: size.shift().into(),

@@ -144,6 +144,7 @@ fn blank_entry(fs: &Fs, name: Name) -> ContendedLock {
         Kind::Quota => "quota",
         Kind::NonDisk if name == Name::MOUNT => "mount lock",
         Kind::NonDisk if name == Name::RENAME => "rename lock",
+        Kind::NonDisk if name == Name::IN_USE || name == Name::SUPERBLOCK => "superblock lock",
         Kind::NonDisk => "node lock",
     };
     let holders = Vec::new();

@@ -35,10 +35,15 @@ impl CorruptionFlag {
         Self { device: may_write.then_some(device), cluster, fs: OnceLock::new(), written: OnceCell::new() }
     }
 
+    /// Whether a node has set the flag since the last fsck. False if this mount must not write.
+    pub(super) async fn is_set(&self) -> bool {
+        let Some(device) = &self.device else { return false };
+        RepairState::read(&**device).await.is_ok_and(|state| state.needs_check)
+    }
+
     /// Warns if a node has set the flag since the last fsck. The event log may have lost the detection by now.
     pub(super) async fn warn_if_set(&self) {
-        let Some(device) = &self.device else { return };
-        if RepairState::read(&**device).await.is_ok_and(|state| state.needs_check) {
+        if self.is_set().await {
             tracing::warn!("a node has detected corruption on this volume; unmount it on all nodes and run fsck.lunfs");
             if let Some(cluster) = &self.cluster {
                 cluster.log_event("mounted the volume with unrepaired corruption");

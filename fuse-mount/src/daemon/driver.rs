@@ -139,6 +139,7 @@ impl DaemonDriver<'_> {
         let MountPlan { paths, options, role, .. } = self.plan;
         let mount =
             self.mount.insert(ActiveMount::start(self.plan, runtime, &self.volume, &attached, self.events.as_ref()));
+        super::in_use::SuperblockWatch::start(runtime, &self.volume);
         let Attached { session, fs, kind, .. } = attached;
         let can_transfer = mount.restart.is_some();
         let kernel = session.notifier();
@@ -249,6 +250,7 @@ impl DaemonDriver<'_> {
         OptionFuture::from(self.events.as_ref().map(EventTasks::flush)).await;
         if is_transferred {
             fs.keep_orphans();
+            fs.keep_in_use_mark().await;
         }
         let closed = node::runtime::unmount(fs, cluster_node.as_ref().filter(|_| !is_transferred)).await;
         if let (Ok(()), Err(cause)) = (&self.result, &closed) {

@@ -48,6 +48,7 @@ mod faults;
 mod file_locks;
 pub mod guardian;
 mod guardian_handle;
+mod in_use;
 mod inquiries;
 #[doc(hidden)]
 pub(crate) mod lifecycle;

@@ -52,6 +52,10 @@ impl MountedVolume {
         let mut fs_options = plan.options.fs.clone();
         let path = &plan.paths.device;
         let is_successor = !matches!(plan.role, DaemonRole::First);
+        if is_successor {
+            // Programs wait for this daemon.
+            fs_options.checksum_restore_limit = std::time::Duration::ZERO;
+        }
         let frontend = Arc::new(FuseFrontend::new(Handle::current()).of_mount(
             !fs_options.read_only,
             is_successor,

@@ -15,7 +15,7 @@ use fs_core::attr::{Caller, Capabilities, FileKind, InodeFlags};
 use fs_core::error::FsError;
 use fs_core::format::superblock::{LOCK_PROTOCOL, Superblock};
 use fs_core::fs::Fs;
-use fs_core::mount::read_superblock;
+use fs_core::mount::{in_use, read_superblock};
 use fs_core::ops::label;
 use fs_core::quota;
 
@@ -128,6 +128,8 @@ pub fn release(path: &Path, protocol: &str, table: Option<&str>) -> Result<(), M
     volume.run(remove_file).map_err(|error| not_mounted(path, error))?;
     volume.close()?;
     let (_claim, device) = claim(path, Access::Change)?;
+    // An unmount only warns if it cannot clear the mark, but the kernel would refuse the volume.
+    runtime()?.block_on(in_use::clear_if_clean(&device)).map_err(|error| not_mounted(path, error))?;
     runtime()?.block_on(quota::request_recount(&*device)).map_err(|error| not_mounted(path, error))?;
     set(&*device, protocol, table)
 }

@@ -62,7 +62,11 @@ impl Offline {
         };
         match runtime.block_on(mounting) {
             Ok(fs) => {
-                Ok(Self { runtime, fs, device: path.to_owned(), size_bytes, is_open: true, membership, _claim: claim })
+                let device = path.to_owned();
+                let volume = Self { runtime, fs, device, size_bytes, is_open: true, membership, _claim: claim };
+                let is_in_use = (access == Access::Change).then_some(true);
+                let marked = volume.runtime.block_on(volume.fs.hold_in_use_mark(is_in_use));
+                marked.map(|()| volume).map_err(|error| not_mounted(path, error))
             }
             Err(error) => {
                 leave(&runtime, membership, true);

@@ -115,7 +115,11 @@ impl ClusterNode {
         let (device, lane) = lanes(device)?;
         let area = area_of(&lane).await.map_err(MountError::Area)?;
         let terms = Terms { dead: dead.to_vec(), ..Terms::default() };
-        Self::join_cluster(device, area, identity, true, terms).await?.leave(true).await;
+        let node = Self::join_cluster(device, area, identity, true, terms).await?;
+        if let Err(error) = fs_core::mount::in_use::clear_if_clean(&node.device()).await {
+            tracing::warn!(%error, "cannot clear the in-use mark; the next unmount will do it");
+        }
+        node.leave(true).await;
         Ok(())
     }
 

@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
 
+use cluster::area::release::LunfsVersion;
 use cluster::area::roster::PresentNode;
 use cluster::engine::notice::Notice;
 use cluster::epoch::Epoch;
@@ -134,6 +135,11 @@ impl ClusterHandle {
     /// Logs the events that an earlier daemon could not write.
     pub fn inherit_events(&self, lines: &str) {
         self.member.with_recorder(|engine, _| engine.inherit_events(lines));
+    }
+
+    /// The versions of the nodes that are requesting to join.
+    pub fn joining_versions(&self) -> Vec<LunfsVersion> {
+        self.member.inspect(|node| node.membership().joining_versions())
     }
 
     /// The latest epoch, its members and victims, and this node if it is a member.

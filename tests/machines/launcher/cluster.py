@@ -55,6 +55,7 @@ class Cluster:
         """Checks the volume with fsck.gfs2 and fsck.lunfs on the host. No node may have it mounted."""
         volume = self._lab.directory / "volume.img"
         host.run("dd", f"if={self.image}", f"of={volume}", "bs=1M", f"skip={self._offset >> 20}", "conv=sparse")
+        host.run(host.REPOSITORY / "tests/clear-mark", volume)
         # fsck.gfs2 reports a dirty journal only on its standard error.
         for name, command in (("fsck.gfs2", ["fsck.gfs2"]), ("fsck.lunfs", [str(programs.lunfs()), "fsck", "-f"])):
             done = subprocess.run([*command, "-n", volume], capture_output=True, text=True, timeout=300, check=False)

@@ -192,7 +192,7 @@ fn the_key_of_an_unmounted_volume_is_rotated_and_survives_repairs() {
 fn baseline_members_prevent_a_rotation_and_open_a_rotated_volume() {
     for commit in ["678aa35", "f1ef123"] {
         let (program, site) = (released::program(commit), Site::new("key-released"));
-        let (new, old) = (site.mount("new"), site.mount_with(&program, "old"));
+        let (old, new) = (site.mount_with(&program, "old"), site.mount("new"));
         let refusal = lunfs("key rotate", new.dir()).status_is(&[1]).stderr;
         assert!(refusal.contains("0.1.0 on old"), "{refusal}");
         assert!(lunfs("key rotate", old.dir()).status_is(&[1]).stderr.contains("too old"));
@@ -206,7 +206,9 @@ fn baseline_members_prevent_a_rotation_and_open_a_rotated_volume() {
         olds.into_iter().for_each(Mount::umount);
         let new = site.mount("new");
         lunfs("key reset", new.dir()).ok();
-        let old = site.mount_with(&program, "old");
+        // The old release refuses the in-use mark.
+        new.umount();
+        let (old, new) = (site.mount_with(&program, "old"), site.mount("new"));
         assert_share(&old, &new, "reset");
         [old, new].into_iter().for_each(Mount::umount);
     }

@@ -1,6 +1,7 @@
 //! The on-disk format: making, checking and repairing volumes, and agreement with kernel GFS2 and gfs2-utils.
 
 mod adopting;
+mod foreign_tools;
 mod format_golden;
 mod fsck_command;
 mod gfs2_edit;

@@ -18,7 +18,7 @@ use lunfs_tests::released::{self, fixture, unpack};
 use lunfs_tests::rng::seed;
 use lunfs_tests::scratch::Scratch;
 use lunfs_tests::site::{Mode, Site};
-use lunfs_tests::volume::{Kind, Volume, binary_named, kind};
+use lunfs_tests::volume::{Kind, Volume, binary_named, fsck_gfs2, kind};
 use lunfs_tests::watchdog::{Watchdog, step};
 use lunfs_tests::{direct, need, tree};
 use node::linux::copies::{Relation, compare};
@@ -87,7 +87,7 @@ fn assert_crashed_volume_recovers((commit, _): Release) {
     let _watchdog = Watchdog::minutes("crashed released volume", 5);
     let scratch = Scratch::new(&format!("{commit}-crashed"));
     let volume = Volume::existing(unpack(commit, "crashed.img", &scratch));
-    let fsck = run("fsck.gfs2", ["-n".as_ref(), volume.image().as_os_str()]).text();
+    let fsck = fsck_gfs2(volume.image()).text();
     assert_eq!(fsck.matches("is dirty").count(), 2, "expected two dirty journals:\n{fsck}");
     // The nodes ran on another machine, so only the operator can confirm that they are dead.
     bash("\"$1\" evict \"$2\" one two --confirm-dead", [&binary_named("lunfs"), volume.image()]).ok();
@@ -368,7 +368,7 @@ fn assert_one_cluster((commit, old_version): Release, operations: u64, also: fn(
     let _watchdog = Watchdog::minutes("mixed cluster", 15);
     let old = released::program(commit);
     let programs = [("old", &*old), ("new", need::lunfs())];
-    // Each version formats a volume and bootstraps its cluster once.
+    // Each version formats a volume once. The old one mounts first, because it refuses the in-use mark.
     for order in [programs, [programs[1], programs[0]]] {
         let _step = step(&format!("formatted by the {} version", order[0].0));
         let scratch = Scratch::new("mixed-cluster");
@@ -377,7 +377,8 @@ fn assert_one_cluster((commit, old_version): Release, operations: u64, also: fn(
         let mount = |(name, program): (&str, &Path)| {
             Mount::foreground_of(program, &volume, &scratch.path(name), &format!("node={name}"))
         };
-        let [first, second] = order.map(mount);
+        let [old_node, new_node] = programs.map(mount);
+        let [first, second] = if order[0].0 == "old" { [old_node, new_node] } else { [new_node, old_node] };
         await_versions(&scratch.path("new"), &[("old", old_version), ("new", VERSION)]);
         for (one, other) in [(&first, &second), (&second, &first)] {
             assert_files_are_coherent(one.dir(), other.dir(), "operations");

@@ -138,17 +138,16 @@ fn baseline_nodes_are_upgraded_one_by_one_and_the_service_keeps_running() {
     let refused = service(new, "set", &cluster.dir(0), &["app", "--stop-timeout", "5"]).status_is(&[1]);
     assert!(refused.stderr.contains("Upgrade node"), "{}", refused.text());
 
-    for (node, owner) in [(1, 0), (2, 0)] {
-        cluster.take(node).umount();
-        cluster.await_owner("app", owner);
-        await_start(owner);
-        cluster.mount(node, OPTIONS);
-    }
-    service(new, "set", &cluster.dir(2), &["app", "--stop-timeout", "5"]).ok();
-
-    // A node that missed the upgrade reports that, and is no candidate for the service.
     cluster.take(1).umount();
+    cluster.await_owner("app", 0);
+    await_start(0);
+    cluster.take(2).umount();
+    service(new, "set", &cluster.dir(0), &["app", "--stop-timeout", "5"]).ok();
+
+    // A node that missed the upgrade, and returns before the volume is marked as in use, reports that. It is no
+    // candidate for the service.
     mount_old(&mut cluster, 1);
+    cluster.mount(2, OPTIONS);
     until("the old node objects", WAIT_MAX, || {
         service(&old, "list", &cluster.dir(1), &[]).stderr.contains("newer release")
     });
@@ -176,7 +175,10 @@ fn baseline_node_of_0_4_blocks_unmanage_and_never_starts_a_service_that_is_unman
             cluster.hosts()[1].inside(|| Mount::foreground_of(&old, cluster.volume(), &cluster.dir(1), &options));
         cluster.put(1, mount);
     };
+    // The old node can return for a minute, after which the volume would be marked as in use.
+    mount_old(&mut cluster);
     cluster.mount(0, OPTIONS);
+    cluster.take(1).umount();
     let log = cluster.path("log");
     let script = r#"echo "$LUNFS_NODE" >>"$0"; exec sleep 600"#;
     let arguments = ["app", "--nodes", "node1,node0", "--", "sh", "-c", script, log.to_str().unwrap()];

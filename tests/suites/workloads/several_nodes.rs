@@ -16,6 +16,7 @@ use lunfs_tests::mount::{Mount, detach, mount_lunfs};
 use lunfs_tests::mounts::Mounts;
 use lunfs_tests::requests::Counter;
 use lunfs_tests::rng::Rng;
+use lunfs_tests::scratch::Scratch;
 use lunfs_tests::uring::Ring;
 use lunfs_tests::volume::Volume;
 use lunfs_tests::watchdog::Watchdog;
@@ -476,7 +477,8 @@ fn survivors_continue_when_a_node_is_killed() {
     kill_nodes(nodes, need::amount(3, 50));
 }
 
-/// When `fsck.gfs2 -y` has erased the marker that declares the checksums valid, only the checksums are lost.
+/// `fsck.gfs2` erases the marker that declares the checksums valid. They stay unverified if the first mount is
+/// read-only.
 #[test]
 fn survivors_continue_without_checksums() {
     let _watchdog = Watchdog::minutes("killing nodes without checksums", need::amount(10, 30));
@@ -484,7 +486,10 @@ fn survivors_continue_without_checksums() {
     std::mem::take(&mut nodes.mounts).into_iter().for_each(Mount::umount);
     let image = OpenOptions::new().write(true).open(nodes.volume().image()).unwrap();
     image.write_all_at(&[0; 65_536], 0).unwrap();
+    let scratch = Scratch::new("nodes-reader");
+    let reader = Mount::foreground(nodes.volume(), &scratch.path("reader"), "node=reader,ro");
     nodes.mounts = (0..3).map(|node| nodes.mount(node)).collect();
+    reader.umount();
     kill_nodes(nodes, need::amount(2, 20));
 }
 

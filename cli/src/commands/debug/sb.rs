@@ -66,6 +66,7 @@ pub(super) fn fields(out: &mut Printer<impl Write>, superblock: &Superblock) -> 
     out.field("uuid", uuid::Uuid::from_bytes(superblock.uuid).to_string())?;
     out.field("lock_protocol", escape(superblock.lock_proto.as_bytes()))?;
     out.field("fs_format", superblock.fs_format)?;
+    out.field("in_use", superblock.is_in_use)?;
     out.field("block_size", superblock.block_size.bytes_u32())?;
     out.field("root", superblock.root.get())?;
     out.field("master", superblock.master.get())

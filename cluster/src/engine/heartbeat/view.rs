@@ -285,9 +285,12 @@ impl AreaView {
     /// The version in the last heartbeat of exactly this incarnation, or else in its join request.
     pub(crate) fn version_of(&self, node: NodeId) -> Option<LunfsVersion> {
         let heartbeat = self.heartbeat_of(node).and(self.slot(node.slot)).map(|view| view.version);
-        heartbeat.or_else(|| {
-            Some(LunfsVersion::of_sector(&self.join_requests.iter().find(|view| view.is_of(node.nonce))?.bytes))
-        })
+        heartbeat.or_else(|| self.requested_version(node.nonce))
+    }
+
+    /// The version in the join request of this incarnation.
+    pub(crate) fn requested_version(&self, nonce: Nonce) -> Option<LunfsVersion> {
+        Some(LunfsVersion::of_sector(&self.join_requests.iter().find(|view| view.is_of(nonce))?.bytes))
     }
 
     pub(crate) fn tie_break(&self, slot: SlotNo) -> TieBreakFlags {

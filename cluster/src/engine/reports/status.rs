@@ -62,6 +62,14 @@ impl Engine {
         self.epoch.members.iter().copied().chain(victims).map(describe).collect()
     }
 
+    /// The versions of the nodes that are requesting to join.
+    #[must_use]
+    pub fn joining_versions(&self) -> Vec<LunfsVersion> {
+        let within = self.times().disk_silent();
+        let requests = self.view.join_requests().filter_map(|(_, request)| request.live(&self.view, within));
+        requests.filter_map(|request| self.view.requested_version(request.nonce)).collect()
+    }
+
     /// The names of the members that run 0.1.0. That release writes no version, so a member counts as such until its
     /// version has been read.
     #[must_use]

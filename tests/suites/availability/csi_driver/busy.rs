@@ -146,9 +146,15 @@ fn a_snapshot_beside_writers_on_both_nodes_shows_one_moment() {
 #[test]
 fn beside_a_node_of_0_3_0_a_busy_file_is_named_and_a_retry_copies_only_changes() {
     let old = released::program("56920390");
-    let site = Site::on("csi-busy", |scratch| Volume::make(scratch.path("pool.img"), "256M", &["-j", "3", "-J", "8M"]));
+    let peer = std::cell::OnceCell::new();
+    let site = Site::on("csi-busy", |scratch| {
+        let volume = Volume::make(scratch.path("pool.img"), "256M", &["-j", "3", "-J", "8M"]);
+        // The old node mounts first, because it refuses the in-use mark.
+        peer.get_or_init(|| Detached::mount_of(&old, volume.image(), scratch.path("old"), "node=old,addr=127.0.0.1"));
+        volume
+    });
+    let peer = peer.into_inner().unwrap();
     site.ok(&create("a", 32 * MIB));
-    let peer = Detached::mount_of(&old, site.volume.image(), site.scratch.path("old"), "node=old,addr=127.0.0.1");
     let shell = |script: &str| bash(&format!("cd $1; {script}"), [peer.path(".lunfs-csi/volumes/a")]).ok().stdout;
     shell("mkdir -p logs one/two/three; head -c 16M /dev/urandom >one/two/three/large; ln one/two/three/large link");
     shell("mkdir -p gone/below; head -c 8M /dev/zero >gone/below/file");

@@ -118,7 +118,7 @@ impl Site {
         Self::on(name, |scratch| Volume::make(scratch.path("pool.img"), "256M", &["-j", "2", "-J", "8M"]))
     }
 
-    pub(super) fn on(name: &'static str, make_pool: fn(&Scratch) -> Volume) -> Self {
+    pub(super) fn on(name: &'static str, make_pool: impl FnOnce(&Scratch) -> Volume) -> Self {
         need::root_and_fuse();
         need::linux_at_least((5, 12), "mount_setattr(2)");
         let (watchdog, scratch) = (Watchdog::minutes(name, 10), Scratch::new(name));
