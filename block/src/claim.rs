@@ -13,7 +13,7 @@ use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::os::unix::fs::{FileTypeExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, OnceLock, mpsc};
+use std::sync::{Arc, OnceLock, Weak, mpsc};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
@@ -208,6 +208,35 @@ impl Claim {
     #[must_use]
     pub fn excludes_others(&self) -> bool {
         self.exclusive.get().is_some()
+    }
+
+    /// Access to the `O_EXCL` descriptor that this claim has, or acquires before its next [`Claim::lend`].
+    #[must_use]
+    pub fn exclusive_open(&self) -> ExclusiveOpen {
+        ExclusiveOpen(Arc::downgrade(&self.exclusive))
+    }
+
+    /// Takes a result of [`ExclusiveOpen::share`] as this claim's `O_EXCL` descriptor, if it is of the same device.
+    pub fn inherit(&mut self, exclusive: OwnedFd) {
+        let number = |fd| rustix::fs::fstat(fd).map(|stat| stat.st_rdev);
+        if number(exclusive.as_fd()) == number(self.fd.as_fd()) {
+            self.opener = None;
+            self.exclusive.set(exclusive).ok();
+        }
+    }
+}
+
+/// The `O_EXCL` descriptor of a shared claim. This does not keep it open.
+#[derive(Debug)]
+pub struct ExclusiveOpen(Weak<OnceLock<OwnedFd>>);
+
+impl ExclusiveOpen {
+    /// A copy that can outlive the claim, and then counts as a shared claim itself. `None` while the claim lacks the
+    /// descriptor.
+    #[must_use]
+    pub fn share(&self) -> Option<OwnedFd> {
+        let copy = self.0.upgrade()?.get()?.try_clone().ok()?;
+        try_lock(&copy, LockType::Shared, Range::WHOLE).ok().map(|()| copy)
     }
 }
 

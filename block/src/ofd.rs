@@ -47,8 +47,16 @@ pub fn try_lock(file: impl AsFd, lock: LockType, part: Range) -> io::Result<()> 
 /// # Errors
 /// Errors of fcntl(2).
 pub fn wait_for(file: impl AsFd, lock: LockType) -> io::Result<()> {
+    wait_for_part(file, lock, Range::WHOLE)
+}
+
+/// As [`wait_for`], for a range of the file.
+///
+/// # Errors
+/// Errors of fcntl(2).
+pub fn wait_for_part(file: impl AsFd, lock: LockType, part: Range) -> io::Result<()> {
     loop {
-        match fcntl_lock(&file, libc::F_OFD_SETLKW, lock, Range::WHOLE) {
+        match fcntl_lock(&file, libc::F_OFD_SETLKW, lock, part) {
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
             result => return result.map(drop),
         }

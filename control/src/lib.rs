@@ -150,6 +150,12 @@ pub enum Command {
 pub enum ExtendedCommand {
     /// Makes all changes of this node durable, including page writeback that the kernel has already sent. No result.
     Sync,
+    /// Makes the changes durable that have reached the daemon. Unlike [`Self::Sync`], it keeps the page cache where it
+    /// can. No result.
+    Commit {
+        /// This completes a sync(2) or syncfs(2): it waits for their writeback of mappings, and reports lost changes.
+        is_sync: bool,
+    },
     /// As [`Command::Grow`]. Only daemons that check the device size of their peers know this command.
     GrowChecked {
         /// Peers that do not report their device size do not prevent the grow.
@@ -332,6 +338,7 @@ impl ExtendedCommand {
             Self::Activity | Self::Contention { .. } | Self::Takeover | Self::Faults | Self::Space => false,
             Self::Service { request } => !matches!(request, ServiceRequest::List),
             Self::Services => false,
+            Self::Commit { .. } => true,
             Self::EditServices { .. } | Self::RotateKey { .. } => true,
             Self::Scrub { request } => !matches!(request, scrub::Request::Status { .. }),
             Self::GrowChecked { .. } | Self::SetFencing { .. } | Self::TestFencing { .. } => true,

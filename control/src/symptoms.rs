@@ -30,6 +30,8 @@ pub struct Symptoms {
     pub shipped_calls: Option<ShippedCalls>,
     /// The mount is shared and has no guardian, so it would not outlive its daemon.
     pub lacks_guardian: bool,
+    /// sync(2) does not reach the daemon, which therefore commits each change before its reply.
+    pub commits_each_change: bool,
     /// `None` from an older daemon, and for a mount that has no events.
     pub event_program: Option<EventProgram>,
     /// The latest scrub that any node has completed.

@@ -213,6 +213,7 @@ pub async fn mount(
         cookies: CookieKey::new(&superblock.uuid),
         superblock,
         read_only: AtomicBool::new(options.read_only),
+        is_made_synchronous: AtomicBool::new(false),
         access_times: atime::Current::new(AccessTimes::new(options.atime, options.nodiratime)),
         gate: FreezeBarrier::default(),
         options,

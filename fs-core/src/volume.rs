@@ -65,6 +65,8 @@ pub struct Volume {
     pub options: MountOptions,
     /// The volume is currently read-only: see [`Volume::is_read_only`].
     pub read_only: AtomicBool,
+    /// See [`crate::fs::Fs::make_synchronous`].
+    pub(crate) is_made_synchronous: AtomicBool,
     /// The current atime policy.
     pub access_times: atime::Current,
     /// The freeze barrier, which every change passes.
@@ -209,6 +211,11 @@ impl Volume {
         if self.glocks.is_shared() && !self.glocks.has(Name::inode(ino), Mode::Exclusive) {
             self.walks.change(ino);
         }
+    }
+
+    /// Whether every change must be durable when its operation returns.
+    pub(crate) fn is_synchronous(&self) -> bool {
+        self.options.synchronous == Synchronous::Everything || self.is_made_synchronous.load(Ordering::SeqCst)
     }
 
     /// Makes the changes of an inode durable if it is synchronous: it has `chattr +S`, or is a directory on a `dirsync`

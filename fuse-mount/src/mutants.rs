@@ -152,8 +152,8 @@ mutant::declare! {
 
     /// Not faults, but conditions that a test cannot otherwise produce.
     CONDITIONS {
-        /// The node keeps changes uncommitted when it is idle, although sync(2) cannot reach it.
-        NoIdleCommit,
+        /// On a kernel without SYNCFS, the node ignores sync(2), so that no writeback of an anchor commits its changes.
+        IgnoreSync,
         /// A write-through begins late, which leaves time for a refill.
         SlowWriteThrough,
         /// A truncation begins late, and the kernel holds back writeback meanwhile.

@@ -44,12 +44,22 @@ pub(crate) fn link_of(spec: &str) -> Option<PathBuf> {
     parse_tag(spec).map(|(_, _, link)| link)
 }
 
-/// blkid reads the devices itself, so it also works without udev.
+/// blkid reads the devices itself, so it also works without udev. Its best match can be the anchor of a mounted volume.
 fn ask_blkid(name: &str, value: &str) -> Option<PathBuf> {
-    let answer = blkid().args(["-l", "-o", "device", "-t"]).arg(format!("{name}={value}")).output().ok()?;
-    let text = String::from_utf8(answer.stdout).ok()?;
-    let first = text.lines().next().filter(|line| !line.is_empty())?;
-    std::fs::canonicalize(first).ok()
+    let find = |flags: &[&str]| {
+        let answer = blkid().args(flags).args(["-o", "device", "-t"]).arg(format!("{name}={value}")).output().ok()?;
+        let text = String::from_utf8(answer.stdout).ok()?;
+        let mut devices = text.lines().filter_map(|line| std::fs::canonicalize(line).ok()).peekable();
+        devices.peek()?;
+        Some(devices.find(|device| !is_anchor(device)))
+    };
+    find(&["-l"])?.or_else(|| find(&[])?)
+}
+
+/// Whether a device is as small as an anchor, which has one page of at most 128 sectors. No volume is.
+fn is_anchor(device: &Path) -> bool {
+    let size = Path::new("/sys/class/block").join(device.file_name().unwrap_or_default()).join("size");
+    std::fs::read_to_string(size).is_ok_and(|sectors| sectors.trim().parse().is_ok_and(|it: u64| it <= 128))
 }
 
 /// Encodes a value as udev does in file names: each unsafe character becomes `\x` and two hexadecimal digits.

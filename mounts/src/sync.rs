@@ -1,4 +1,4 @@
-//! The client side of `lunfs sync`: makes a node's changes durable on any kernel.
+//! Has a daemon make its changes durable, for `lunfs sync`, an anchor or umount(8).
 
 use std::collections::BTreeSet;
 use std::io;
@@ -11,8 +11,8 @@ use node::linux::progress;
 use rustix::io::Errno;
 
 use crate::client::{ControlError, Daemon};
-use crate::mountinfo::{self, Mount};
-use crate::registry::{StandbyMarker, awaits_daemon};
+use crate::mountinfo::{self, FsId, Mount};
+use crate::registry::{Record, Registered, StandbyMarker, State, awaits_daemon};
 use crate::{connection, restart, spec, target};
 
 /// How long neither a guardian nor a daemon may be registered while they pass on the connection.
@@ -86,7 +86,7 @@ fn sync_mount(mount: &Mount) -> Result<(), SyncError> {
                 Err(error) => written = Err(SyncError::Writeback(mount.point.clone(), error)),
                 Ok(()) => {}
             }
-            commit(&daemon, &mount.point)
+            commit(&daemon, &mount.point, ExtendedCommand::Sync)
         });
         if awaits_daemon(mount.fs) {
             standby_seen = Instant::now();
@@ -103,11 +103,62 @@ fn sync_mount(mount: &Mount) -> Result<(), SyncError> {
     }
 }
 
-fn commit(daemon: &Daemon, point: &Path) -> Result<(), SyncError> {
-    match daemon.call_extended(ExtendedCommand::Sync) {
+/// Completes a sync(2) or syncfs(2) that writes the anchor of `fs`, and returns whether it succeeds.
+#[must_use]
+pub fn commit_for_anchor(fs: FsId) -> bool {
+    commit_mount(fs, true).is_ok()
+}
+
+/// Makes the changes durable that programs have made through a mount of `fs` which is gone now.
+///
+/// # Errors
+/// The commit has failed, or the daemon has died with changes.
+pub fn commit_for_unmount(fs: FsId) -> Result<(), SyncError> {
+    commit_mount(fs, false)
+}
+
+/// Sends [`ExtendedCommand::Commit`] without accessing the mount. A mount without a daemon has nothing left to write,
+/// and sync(2) blocks the whole host. So this waits only briefly for a new daemon, and then takes the guardian's verdict.
+fn commit_mount(fs: FsId, is_sync: bool) -> Result<(), SyncError> {
+    let mut last_seen = Instant::now();
+    while connection::is_alive(fs) != Some(false) {
+        let registered = Registered::of(fs);
+        let is_writing = registered.as_ref().is_some_and(|found| found.record.state == State::Stopping);
+        if let Some(daemon) = registered.filter(|found| found.record.state == State::Serving).map(Daemon::from) {
+            let send = |command| commit(&daemon, daemon.mounted_on(), command);
+            let result = match send(ExtendedCommand::Commit { is_sync }) {
+                Err(SyncError::OldDaemon(_)) => send(ExtendedCommand::Sync),
+                result => result,
+            };
+            if !matches!(result, Err(SyncError::NoDaemon(_))) {
+                return result;
+            }
+            last_seen = if daemon.is_exiting() { Instant::now() } else { last_seen };
+        }
+        let standby = StandbyMarker::age(fs);
+        if is_writing || standby.is_some() {
+            last_seen = Instant::now();
+        }
+        let is_overdue = last_seen.elapsed() > HANDOVER_MAX || is_writing && standby > Some(restart::WAIT_MAX);
+        if is_overdue || StandbyMarker::shows_loss(fs) {
+            return Err(SyncError::NoDaemon(Record::left_by(fs).map(|it| it.mounted_on).unwrap_or_default()));
+        }
+        if !is_writing && standby > Some(HANDOVER_MAX) {
+            break;
+        }
+        std::thread::sleep(restart::POLL);
+    }
+    Ok(())
+}
+
+fn commit(daemon: &Daemon, point: &Path, command: ExtendedCommand) -> Result<(), SyncError> {
+    match daemon.call_extended(command) {
         Ok(_) => Ok(()),
         Err(error) if error.is_unknown_command() => Err(SyncError::OldDaemon(point.to_owned())),
         Err(ControlError::Unreachable { .. }) => Err(SyncError::NoDaemon(point.to_owned())),
+        Err(ControlError::Refused { errno, .. }) if errno == Errno::AGAIN.raw_os_error() => {
+            Err(SyncError::NoDaemon(point.to_owned()))
+        }
         // EIO may report lost changes, which a new mount would not report again.
         Err(ControlError::Refused { errno, .. }) if errno != Errno::IO.raw_os_error() && daemon.is_exiting() => {
             Err(SyncError::NoDaemon(point.to_owned()))

@@ -67,14 +67,14 @@ pub fn linux_at_least(version: (u32, u32), feature: &str) {
     }
 }
 
-/// Requires daemons that keep changes uncommitted while they are idle. Before Linux 6.18 that takes a switch of the
-/// debug build.
+/// Requires daemons that keep changes uncommitted while they are idle. Before Linux 6.18 the periodic writeback of
+/// the anchor commits them, so that takes a switch of the debug build.
 #[track_caller]
 pub fn uncommitted_changes() {
     if full() || !cfg!(debug_assertions) {
         linux_at_least((6, 18), "changes that stay uncommitted");
     } else if linux() < (6, 18) && std::env::var_os("LUNFS_MUTANT").is_none() {
-        restart_with("LUNFS_MUTANT", "NoIdleCommit");
+        restart_with("LUNFS_MUTANT", "IgnoreSync");
     }
 }
 

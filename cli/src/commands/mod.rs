@@ -162,6 +162,12 @@ pub(crate) fn main(arguments: Vec<OsString>) -> ExitCode {
     {
         return fuse_mount::daemon::proxy::run_as_proxy(rest).into();
     }
+    if let [program, first, rest @ ..] = &arguments[..]
+        && program == "lunfs"
+        && first == fuse_mount::daemon::anchor::server::ARGUMENT
+    {
+        return fuse_mount::daemon::anchor::server::run_as_server(rest).into();
+    }
     if let Some(status) = crate::systemd::run(&arguments) {
         return status;
     }

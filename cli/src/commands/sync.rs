@@ -15,8 +15,8 @@ pub(crate) const COMMAND: Command = Command::new::<SyncVolume>("sync");
 
 /// Make this host's changes to a mounted volume durable
 ///
-/// Writes back pages changed through mmap, commits the journal and flushes the device. Works on every kernel, whereas
-/// sync(1) waits for a lunfs mount only from Linux 6.18. Other hosts are not synced: run it on each.
+/// Writes back pages changed through mmap, commits the journal and flushes the device. Unlike sync(1), it
+/// reports lost changes. Other hosts are not synced: run it on each.
 ///
 /// Exit status: 0 if all earlier changes are on disk, 1 if they may not be, 2 for a usage error.
 #[derive(Debug, Args)]

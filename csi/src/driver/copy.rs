@@ -185,7 +185,6 @@ impl Attempt {
             create_beneath(&self.root, self.order.parent)
         };
         let parent = label().or_status("label the copy")?;
-        // syncfs(2) does not wait before Linux 6.18.
         match pool.daemon()?.call_extended(ExtendedCommand::Sync) {
             // A loss stays on record, but concerns the copy only if this daemon was replaced meanwhile.
             Err(ControlError::Refused { message, .. }) if message.starts_with(control::loss::SYNC_FAILURE) => {}

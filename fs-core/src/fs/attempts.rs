@@ -7,7 +7,7 @@ use crate::error::FsError;
 use crate::glock::restart;
 use crate::interrupt::unless_interrupted;
 use crate::ops::space_retry::SpaceRetry;
-use crate::types::options::{Replay, Synchronous};
+use crate::types::options::Replay;
 use crate::types::{Attr, InodeNo, WriteFlags};
 use crate::watch::Changing;
 use crate::watch::changes::Part;
@@ -113,7 +113,7 @@ impl Fs {
     /// Returns the result `done` of a change. Makes the change durable first on a `sync` mount, or if peers may be
     /// about to evict this node.
     pub(super) async fn sync_if_required<T>(&self, done: T) -> Result<T, FsError> {
-        if self.volume.options.synchronous == Synchronous::Everything || self.volume.glocks.is_cut_off() {
+        if self.volume.is_synchronous() || self.volume.glocks.is_cut_off() {
             self.volume.journal.sync().await?;
         }
         Ok(done)

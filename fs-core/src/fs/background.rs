@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt;
-use futures_util::future::{Either, join, join5, select};
+use futures_util::future::{Either, join, join4, select};
 
 use super::Fs;
 use crate::error::{FsError, one_line, unless_unreadable};
@@ -31,9 +31,8 @@ impl Fs {
             // Commits run in their own loops, so that they never wait for work that needs a peer.
             let changes = async {
                 if !self.volume.options.read_only {
-                    join5(
+                    join4(
                         self.commit_periodically(),
-                        self.commit_when_idle(),
                         self.checkpoint_when_due(),
                         self.run_maintenance(),
                         self.maintain_directory_quotas(),

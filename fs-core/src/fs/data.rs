@@ -1,6 +1,6 @@
 //! Provides the operations that read and write the data of a file.
 
-use super::{Fs, OpFuture, ReadData, Synchronous};
+use super::{Fs, OpFuture, ReadData};
 use crate::ops;
 use crate::ops::data::Written;
 use crate::types::fast::boxed;
@@ -73,7 +73,7 @@ impl Fs {
             let _permit = self.volume.gate.pass().await?;
             // The kernel sends one page at a time. A node that peers may be about to evict therefore does not commit
             // here: the host commits after the whole writeback.
-            let is_batched = self.volume.options.synchronous != Synchronous::Everything;
+            let is_batched = !self.volume.is_synchronous();
             let written =
                 if is_batched { self.with_contention_retry(write).await } else { self.retry_and_sync(write).await };
             self.handle_error(&written);

@@ -1,9 +1,6 @@
-//! Provides fsync(2), sync(2) and statfs(2), and the idle commit for hosts that never see sync(2).
+//! Provides fsync(2), sync(2) and statfs(2).
 
-use std::pin::pin;
-use std::time::Duration;
-
-use futures_util::future::{Either, select};
+use std::sync::atomic::Ordering;
 
 use super::{Fs, OpFuture};
 use crate::error::FsError;
@@ -11,9 +8,6 @@ use crate::glock::service::{Mode, Name};
 use crate::mount;
 use crate::types::fast::boxed;
 use crate::types::{InodeNo, Statfs};
-
-/// A node is idle after one such period without a change, so its commit starts at most two periods after the last one.
-const IDLE_PERIOD: Duration = Duration::from_millis(40);
 
 impl Fs {
     /// Returns when all changes that any node made to the file or directory before the call are durable.
@@ -107,23 +101,16 @@ impl Fs {
         Ok(())
     }
 
-    /// From now on [`Fs::background`] starts a commit within 100 ms of the node going idle.
-    pub fn enable_idle_commit(&self) {
-        self.volume.journal.activity.watch();
+    /// From now on each change is durable when its operation returns, as on a `sync` mount. This is for a host that
+    /// sync(2) does not reach. Earlier changes need a [`Fs::commit`].
+    pub fn make_synchronous(&self) {
+        self.volume.is_made_synchronous.store(true, Ordering::SeqCst);
     }
 
-    /// Commits whenever changes pause, until the volume is unmounted.
-    pub(super) async fn commit_when_idle(&self) {
-        let journal = &self.volume.journal;
-        loop {
-            let idle = pin!(journal.activity.until_idle(&*self.volume.env, IDLE_PERIOD));
-            if matches!(select(self.until_stopped(), idle).await, Either::Left(_)) {
-                return;
-            }
-            if !self.handle_background_result(journal.sync().await) {
-                return;
-            }
-        }
+    /// Whether [`Fs::make_synchronous`] has been called.
+    #[must_use]
+    pub fn is_made_synchronous(&self) -> bool {
+        self.volume.is_made_synchronous.load(Ordering::SeqCst)
     }
 
     /// Frees the orphans that are queued for the background work, so that the free space includes them.

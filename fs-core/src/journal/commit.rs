@@ -91,7 +91,6 @@ impl Journal {
         if state.is_writeback_due() || self.is_commit_due(&state) {
             self.pressure.notify_one();
         }
-        self.activity.record();
         Ok(Some(number))
     }
 

@@ -23,7 +23,6 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use parking_lot::Mutex;
 
-use super::activity::ChangeActivity;
 use super::backlog::Backlog;
 use super::change::RunningTransaction;
 use super::demotion::Demotions;
@@ -203,8 +202,6 @@ pub struct Journal {
     pub(crate) written: tokio::sync::Notify,
     /// Wakes all of its waiters after a commit.
     pub(super) committed: tokio::sync::Notify,
-    /// Reports each change to the task that commits when the node is idle.
-    pub(crate) activity: ChangeActivity,
     pub(crate) entry_changes: EntryChanges,
 }
 
@@ -282,7 +279,6 @@ impl Journal {
             checkpoint_due: tokio::sync::Notify::new(),
             written: tokio::sync::Notify::new(),
             committed: tokio::sync::Notify::new(),
-            activity: ChangeActivity::default(),
             entry_changes: EntryChanges::default(),
         }
     }

@@ -1,7 +1,6 @@
 //! The journal of one node, which makes each transaction reach the disk atomically. `log` has the rules of logging, and
 //! `recover` those of replay.
 
-mod activity;
 mod backlog;
 pub mod chain;
 pub mod change;

@@ -13,7 +13,6 @@ use crate::format::dinode::{Dinode, flags};
 use crate::glock::service::{Mode, Name};
 use crate::glock::{GlockGuard, PendingTimestamp};
 use crate::inode::content;
-use crate::types::options::Synchronous;
 use crate::types::read_data::ReadData;
 use crate::types::{FileKind, InodeNo};
 use crate::volume::{Volume, groups};
@@ -66,7 +65,7 @@ pub(super) async fn write(volume: &Volume, ino: InodeNo, offset: u64, data: &[u8
 }
 
 async fn try_write(volume: &Volume, ino: InodeNo, offset: u64, data: &[u8]) -> Result<Option<Dinode>, FsError> {
-    let may_defer_times = volume.options.synchronous != Synchronous::Everything;
+    let may_defer_times = !volume.is_synchronous();
     let Some(write) = DirectWrite::new(volume, ino, offset, data).filter(|_| may_defer_times) else { return Ok(None) };
     let (_guard, blocks, dinode) = lock(volume, ino, offset).await?;
     let Some(extents) = write.map(blocks, &dinode).await? else { return Ok(None) };

@@ -80,10 +80,14 @@ impl Unshared {
         }
     }
 
+    /// The files that may be mapped for writing.
+    pub(super) fn mappable_files(&self) -> Vec<FuseNodeId> {
+        self.mappers.lock().keys().copied().collect()
+    }
+
     /// Has the kernel write back all dirty mappings.
     pub(super) async fn write_back_all_mappings(&self, kernel: &dyn Kernel) {
-        let nodes = Vec::from_iter(self.mappers.lock().keys().copied());
-        for node in nodes {
+        for node in self.mappable_files() {
             kernel.invalidate_pages(node, ALL).await;
         }
     }

@@ -69,9 +69,7 @@ pub(super) fn take_over(
     let description = takeover.description;
     let fs = description.fs();
     let kind = if description.is_fuseblk { FsType::FuseBlk } else { FsType::Fuse };
-    if superblock::needs_idle_commit(kind, &plan.options) {
-        volume.fs.enable_idle_commit();
-    }
+    superblock::make_sync_durable(&volume.fs, fs, kind, plan, runtime.handle());
     let handlers = handlers(plan, volume, fs);
     let (fuse, tracker, mut inheritance) = takeover.take_over(runtime, volume, &handlers)?;
     super::directory_flocks::start(plan, runtime, volume, (&tracker, fs), Some(&mut inheritance));
@@ -136,6 +134,7 @@ pub(super) fn attach(
         Record::forget(dead.fs);
     }
     let opened = syscall::mounted_at(target).and_then(|mount| {
+        superblock::make_sync_durable(filesystem, mount.fs, kind, plan, runtime.handle());
         let handlers = handlers(plan, volume, mount.fs);
         let number = rustix::fs::makedev(mount.fs.major, mount.fs.minor);
         if !rustix::fs::stat(&paths.device).is_ok_and(|device| device.st_rdev == number) {

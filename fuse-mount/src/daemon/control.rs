@@ -70,6 +70,7 @@ const WRITEBACK_POLL: Duration = Duration::from_millis(5);
 pub(crate) struct ControlServer {
     pub(crate) fs: Arc<Fs>,
     pub(crate) cache: Arc<crate::coherence::KernelCache>,
+    pub(crate) handlers: Weak<crate::handlers::Handlers>,
     pub(crate) requests: Arc<InFlightRequests>,
     pub(crate) mount_watch: Arc<MountWatch>,
     pub(crate) settings: Settings,
@@ -296,23 +297,42 @@ impl ControlServer {
                 let unreported = if assume_rescanned { Unreported::AssumeRescanned } else { Unreported::Refuse };
                 reply(self.until_unmounting(Grown::with(&self.fs, unreported)).await?)
             }
+            ExtendedCommand::Commit { is_sync: false } => reply(self.until_unmounting(self.fs.commit()).await?),
+            ExtendedCommand::Commit { is_sync: true } => {
+                if let Some(handlers) = self.handlers.upgrade() {
+                    handlers.coherence.await_synced_mappings().await;
+                }
+                self.sync(client).await.map_err(|error| self.unless_replaced(error))
+            }
             ExtendedCommand::Sync => {
                 self.cache.write_back_all_mappings().await;
                 self.wait_for_writeback(client).await;
-                self.until_unmounting(self.fs.sync()).await?;
-                if let Some(tracker) = &self.tracker {
-                    tracker.review_all();
-                    if tracker.fails_check(SyncCheck::Volume).await != Ok(false)
-                        || tracker.refuses(client.pid, [None; 2]).await
-                    {
-                        let remedy = "check the files that 'lunfs status' lists, and then run 'lunfs clear'";
-                        return Err(error_reply(Errno::IO, format!("{SYNC_FAILURE}; {remedy}")));
-                    }
-                }
-                Ok(Value::Null)
+                self.sync(client).await.map_err(|error| self.unless_replaced(error))
             }
             _ => Err(error_reply(Errno::INVAL, format!("{NOT_UNDERSTOOD}: unknown variant"))),
         }
+    }
+
+    /// Commits, and fails while a loss is on record.
+    async fn sync(&self, client: &ControlClient) -> Result<Value, ErrorReply> {
+        self.until_unmounting(self.fs.sync()).await?;
+        if let Some(tracker) = &self.tracker {
+            tracker.review_all();
+            if tracker.fails_check(SyncCheck::Volume).await != Ok(false) || tracker.refuses(client.pid, [None; 2]).await
+            {
+                let remedy = "check the files that 'lunfs status' lists, and then run 'lunfs clear'";
+                return Err(error_reply(Errno::IO, format!("{SYNC_FAILURE}; {remedy}")));
+            }
+        }
+        Ok(Value::Null)
+    }
+
+    /// A daemon that has passed its connection on cannot judge a sync, so the client must ask the next one.
+    fn unless_replaced(&self, error: ErrorReply) -> ErrorReply {
+        if self.tracker.as_ref().is_some_and(|tracker| tracker.is_closed()) {
+            return error_reply(Errno::AGAIN, "the daemon is being replaced; try again".to_owned());
+        }
+        error
     }
 
     async fn symptoms(&self) -> Symptoms {

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::sync::mpsc::RecvTimeoutError;
 use std::time::Duration;
 
+use block::claim::ExclusiveOpen;
 use fs_core::error::remedy;
 use fs_core::glock::service::LockService;
 use futures_util::future::{FutureExt, OptionFuture};
@@ -51,6 +52,11 @@ pub(super) fn run(request: &MountRequest, role: DaemonRole<'_>, reporter: &mut R
     let paths = &plan.paths;
     let fuse = syscall::open_fuse().map_err(MountError::NoFuse)?;
     let (mut claim, device) = paths.open(&plan.options)?;
+    if let DaemonRole::Successor(takeover) = role
+        && let Some(exclusive) = takeover.claim.lock().take()
+    {
+        claim.inherit(exclusive);
+    }
     paths.check_file_size_limit(device.geometry().size_bytes)?;
     // The daemon must not keep its initial working directory busy.
     std::env::set_current_dir("/").map_err(MountError::system("changing to the root directory"))?;
@@ -78,7 +84,8 @@ pub(super) fn run(request: &MountRequest, role: DaemonRole<'_>, reporter: &mut R
     let lifecycle = Lifecycle::default();
     let mut driver =
         DaemonDriver { plan, lifecycle, volume, events, mount: None, result: Ok(()), ending: Ending::Unmounted };
-    let served = attached.and_then(|attached| driver.serve(&runtime, attached, &mut signals, reporter));
+    let served =
+        attached.and_then(|attached| driver.serve(&runtime, attached, claim.exclusive_open(), &mut signals, reporter));
     let destroy_reply = match served {
         Ok(destroy_reply) => Some(destroy_reply),
         Err(error) => {
@@ -92,6 +99,11 @@ pub(super) fn run(request: &MountRequest, role: DaemonRole<'_>, reporter: &mut R
 
     // The order matters: close the device, drop the claim, remove the record, and only then let umount(2) return.
     let DaemonDriver { volume, events, mount, result, ending, .. } = driver;
+    let store = mount.as_ref().and_then(|mount| mount.guardian.as_ref()?.claim.as_ref());
+    let stays_claimed = store.is_some() && ending != Ending::Unmounted && claim.excludes_others();
+    if let Some(store) = store.filter(|_| !stays_claimed) {
+        store.clear();
+    }
     let registration = mount.and_then(|mount| mount.registration);
     drop((volume, events));
     runtime.shutdown_background();
@@ -101,7 +113,9 @@ pub(super) fn run(request: &MountRequest, role: DaemonRole<'_>, reporter: &mut R
         registration.unlink();
     }
     drop(destroy_reply);
-    block::claim::await_successor(&paths.device);
+    if !stays_claimed {
+        block::claim::await_successor(&paths.device);
+    }
     match (ending, mode) {
         (Ending::Evicted, CacheMode::Unseen) if plan.defers_joining && !plan.options.foreground => {
             tracing::warn!(device = %paths.device.display(), "another node has mounted the volume; remounting as a cluster member");
@@ -133,12 +147,13 @@ impl DaemonDriver<'_> {
         &mut self,
         runtime: &Runtime,
         attached: Attached,
+        claim: ExclusiveOpen,
         signals: &mut Signals,
         reporter: &mut Reporter,
     ) -> Result<DestroyReply, MountError> {
         let MountPlan { paths, options, role, .. } = self.plan;
-        let mount =
-            self.mount.insert(ActiveMount::start(self.plan, runtime, &self.volume, &attached, self.events.as_ref()));
+        let events = self.events.as_ref();
+        let mount = self.mount.insert(ActiveMount::start(self.plan, runtime, &self.volume, &attached, events, claim));
         super::in_use::SuperblockWatch::start(runtime, &self.volume);
         let Attached { session, fs, kind, .. } = attached;
         let can_transfer = mount.restart.is_some();

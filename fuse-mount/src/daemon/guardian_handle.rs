@@ -12,6 +12,7 @@ use parking_lot::Mutex;
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::runtime::Runtime;
 
+use crate::guardian::claim::{ClaimStore, STORE_VARIABLE};
 use crate::guardian::link::{CacheNote, DESCRIPTORS, GUARD, Message, WORKING_DIR};
 use crate::guardian::machine::Ending;
 use crate::kernel::Notifier;
@@ -26,6 +27,8 @@ const RESPAWN_DELAY: Duration = Duration::from_secs(10);
 pub(super) struct GuardianHandle {
     pub(super) link: Mutex<GuardianLink>,
     pub(super) cache_note: Arc<CacheNote>,
+    /// Present if the guardian starts a new daemon.
+    pub(super) claim: Option<ClaimStore>,
     pub(super) ledger: Arc<Ledger>,
     /// Returns the heartbeat message, and the time until the next one.
     pub(super) heartbeat: Box<dyn Fn() -> (Message, Duration) + Send + Sync>,
@@ -57,6 +60,7 @@ impl GuardianLink {
 
 impl GuardianHandle {
     pub(super) fn start(self, runtime: &Runtime) -> io::Result<Arc<Self>> {
+        self.claim.iter().for_each(ClaimStore::fill);
         let child = self.spawn()?;
         let guardian = Arc::new(self);
         runtime.spawn(Arc::clone(&guardian).supervise(child));
@@ -85,12 +89,14 @@ impl GuardianHandle {
         let _inherited = super::superblock::pin_namespace_for_child();
         let cache_note = rustix::io::dup(&self.cache_note.0)?;
         let [ledger, spill] = self.ledger.for_child()?;
+        let claim = self.claim.as_ref().map(ClaimStore::for_child).transpose()?;
         // This path runs the same executable, even if its file has been replaced since.
         let guardian = Command::new("/proc/self/exe")
             .arg0(name)
             .args(super::detach::arguments_with(GUARD))
             .env(WORKING_DIR, &self.working_dir)
             .env(DESCRIPTORS, [&cache_note, &ledger, &spill].map(|fd| fd.as_raw_fd().to_string()).join(" "))
+            .env(STORE_VARIABLE, claim.as_ref().map(|fd| fd.as_raw_fd().to_string()).unwrap_or_default())
             .stdin(messages)
             .stdout(self.kernel.descriptor()?)
             // Terminal signals that end the daemon must not reach the guardian.
@@ -110,6 +116,7 @@ impl GuardianHandle {
             if let Some(child) = &guardian {
                 kill_process(Pid::from_child(child), Signal::CONT).ok();
             }
+            self.claim.iter().for_each(ClaimStore::fill);
             let (heartbeat, interval) = (self.heartbeat)();
             // Without a pipe, the guardian has just been dismissed.
             if guardian.is_some() && self.link.lock().pipe.as_ref().is_none_or(|pipe| heartbeat.send(pipe)) {

@@ -29,6 +29,8 @@ pub use crate::system::registry;
 use crate::system::{leftover, target, utab};
 
 mod activity;
+#[doc(hidden)]
+pub mod anchor;
 pub(crate) mod attach;
 mod budget;
 mod control;
@@ -147,12 +149,13 @@ pub fn detach_companion() {
 pub fn run_as_daemon(request: &MountRequest) -> u8 {
     let backoff = successor::inherited_backoff();
     let inherited = backoff.and_then(|_| takeover::descriptors());
-    let kept = inherited.as_ref().map_or(&[][..], |descriptors| descriptors);
-    let Ok(mut reporter) = Reporter::of_daemon_keeping(kept) else { return status::SYSTEM };
+    let claim = inherited.and_then(|_| crate::guardian::claim::inherited());
+    let kept = Vec::from_iter(inherited.into_iter().flatten().chain(claim));
+    let Ok(mut reporter) = Reporter::of_daemon_keeping(&kept) else { return status::SYSTEM };
     support::log::start(false);
     login_session::leave();
     let result = if let Some(backoff) = backoff {
-        run_replacement(request, inherited, backoff, &mut reporter)
+        run_replacement(request, inherited, claim, backoff, &mut reporter)
     } else {
         run_first(request, &mut reporter)
     };
@@ -193,11 +196,14 @@ fn run_first(request: &MountRequest, reporter: &mut Reporter) -> Result<(), Moun
 fn run_replacement(
     request: &MountRequest,
     inherited: Option<[i32; 3]>,
+    claim: Option<i32>,
     backoff: Backoff,
     reporter: &mut Reporter,
 ) -> Result<(), MountError> {
-    let takeover =
-        inherited.map(InheritedConnection::receive).transpose().map_err(MountError::system("taking over the mount"))?;
+    let takeover = inherited
+        .map(|descriptors| InheritedConnection::receive(descriptors, claim))
+        .transpose()
+        .map_err(MountError::system("taking over the mount"))?;
     let working_dir = plan::working_dir();
     let mount_point = request.target.display();
     if takeover.is_none() && leftover::dead_at(&target::resolve(&request.target)?).is_none() {

@@ -2,7 +2,7 @@
 
 #![allow(unsafe_code)] // signal(2)
 
-use std::ffi::OsString;
+use std::ffi::{CStr, OsString};
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 
@@ -31,16 +31,7 @@ pub(super) fn start(kernel: &Notifier, fs: FsId, is_lazy: bool) {
 /// anything else in the process. Returns the exit status.
 #[must_use]
 pub fn run_as_proxy(arguments: &[OsString]) -> u8 {
-    // A service manager signals all processes of a unit, and the daemon still needs this one then.
-    for signal in [libc::SIGTERM, libc::SIGINT, libc::SIGHUP] {
-        // SAFETY: no handler is installed.
-        unsafe { libc::signal(signal, libc::SIG_IGN) };
-    }
-    let namespace = worker::pin_namespace();
-    super::detach::close_inherited(namespace.as_ref().map(AsRawFd::as_raw_fd).as_slice());
-    std::mem::forget(namespace);
-    rustix::thread::set_name(c"lunfs-proxy").ok();
-    super::memory::protect_child();
+    prepare_helper(c"lunfs-proxy");
     if let [role, major, minor] = arguments
         && role == keeper::ARGUMENT
     {
@@ -59,6 +50,20 @@ pub fn run_as_proxy(arguments: &[OsString]) -> u8 {
         }
     };
     worker::serve(execute, watched, abort).map_or(status::SYSTEM, |()| status::OK)
+}
+
+/// Prepares a process that a daemon has started, and on which its mount depends.
+pub(super) fn prepare_helper(name: &CStr) {
+    // A service manager signals all processes of a unit, and the daemon still needs this one then.
+    for signal in [libc::SIGTERM, libc::SIGINT, libc::SIGHUP] {
+        // SAFETY: no handler is installed.
+        unsafe { libc::signal(signal, libc::SIG_IGN) };
+    }
+    let namespace = worker::pin_namespace();
+    super::detach::close_inherited(namespace.as_ref().map(AsRawFd::as_raw_fd).as_slice());
+    std::mem::forget(namespace);
+    rustix::thread::set_name(name).ok();
+    super::memory::protect_child();
 }
 
 fn execute(kind: CallKind, request: &[u8], fuse: Option<OwnedFd>) -> io::Result<Vec<u8>> {

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use block::claim::ExclusiveOpen;
 use parking_lot::Mutex;
 use tokio::runtime::Runtime;
 use tokio::task::JoinHandle;
@@ -26,6 +27,7 @@ use super::services::MountServices;
 use super::usage::UsageMeter;
 use super::volume::MountedVolume;
 use crate::coherence::CacheMode;
+use crate::guardian::claim::ClaimStore;
 use crate::guardian::link::Message;
 use crate::system::mountinfo::FsId;
 use crate::system::{connection, settings, utab};
@@ -55,6 +57,7 @@ impl ActiveMount {
         volume: &MountedVolume,
         attached: &Attached,
         events: Option<&EventTasks>,
+        claim: ExclusiveOpen,
     ) -> Self {
         let fs = attached.fs;
         let tracker = attached.tracker.clone();
@@ -64,7 +67,7 @@ impl ActiveMount {
         }
         // The marker disappears with the old guardian.
         let outage = StandbyMarker::age(fs).unwrap_or_default();
-        let guardian = start_guardian(plan, runtime, volume, attached);
+        let guardian = start_guardian(plan, runtime, volume, attached, claim);
         if let DaemonRole::Successor(takeover) = plan.role {
             takeover.commit();
         }
@@ -135,6 +138,7 @@ impl ActiveMount {
             let server = ControlServer {
                 fs: Arc::clone(&volume.fs),
                 cache: Arc::clone(&volume.frontend.cache),
+                handlers: Arc::downgrade(attached.session.service()),
                 requests: attached.session.in_flight(),
                 mount_watch: Arc::clone(&mount_watch),
                 settings: settings::of(&plan.options),
@@ -204,6 +208,7 @@ fn start_guardian(
     runtime: &Runtime,
     volume: &MountedVolume,
     attached: &Attached,
+    claim: ExclusiveOpen,
 ) -> Option<Arc<GuardianHandle>> {
     let heartbeat = Box::new(volume.cluster_node.as_ref()?.guardian_heartbeat(|until, lease, dead_after| {
         let heartbeat = Message::Heartbeat(until.0, u64::from(lease.as_ms()) * 1000, dead_after.span().0);
@@ -228,8 +233,12 @@ fn start_guardian(
     let cache_note = Arc::clone(&volume.cache_note);
     let fs = attached.fs;
     let working_dir = plan.working_dir.clone();
-    GuardianHandle { link, cache_note, ledger, heartbeat, kernel, fs, working_dir }
-        .start(runtime)
+    let has_successors = !plan.options.foreground && !plan.options.single;
+    let claim = has_successors.then(|| ClaimStore::new(claim)).transpose();
+    claim
+        .and_then(|claim| {
+            GuardianHandle { link, cache_note, claim, ledger, heartbeat, kernel, fs, working_dir }.start(runtime)
+        })
         .inspect_err(
             |error| tracing::error!(%error, "cannot start the guardian process; the mount will not outlive its daemon"),
         )

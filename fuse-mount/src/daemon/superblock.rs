@@ -1,22 +1,27 @@
-//! Creates the kernel's superblock for a mount, of the type that delivers sync(2) where the kernel can do that.
+//! Creates the kernel's superblock for a mount, such that sync(2), syncfs(2) and umount(2) wait for the daemon.
 //!
-//! | Mount | Before Linux 6.18 | From Linux 6.18 |
+//! | Writable mount | Before Linux 6.18 | From Linux 6.18 |
 //! | --- | --- | --- |
-//! | block device, not held by another mount | `fuse`; `fuseblk` with `single` or `services` | `fuseblk` |
-//! | held block device, image file | `fuse` | `fuseblk` on an anchor; `fuse` if that fails |
-//! | `-o transport=fuser` | `fuse` | `fuse` |
+//! | block device, not held by another mount | `fuseblk` on a [served anchor](super::anchor) | `fuseblk` |
+//! | held block device, image file | the same | `fuseblk` on an empty anchor |
+//! | no anchor is available; `-o transport=fuser` | the node commits each change | the same |
+//!
+//! From Linux 7.4, SYNCFS also reaches a mount of the type `fuse`. But umount(2) still waits only on `fuseblk`.
 
 use std::os::fd::OwnedFd;
-use std::sync::mpsc;
+use std::path::Path;
+use std::sync::{Arc, mpsc};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
 use block::claim::Claim;
 use fs_core::fs::Fs;
+use tokio::runtime::Handle;
 
-use super::plan::MountPaths;
+use super::plan::{MountPaths, MountPlan};
 use crate::error::MountError;
 use crate::kernel::{Ended, Transport};
+use crate::system::mountinfo::FsId;
 use crate::system::options::Options;
 use crate::system::syscall::{self, FsType, Source};
 use crate::system::{anchor, features, leftover};
@@ -25,7 +30,7 @@ const NAMESPACE: &str = "/proc/self/ns/mnt";
 /// How long umount(2) waits for a node to leave the cluster.
 const UMOUNT_WAIT_MAX: Duration = Duration::from_secs(5);
 
-/// Mounts `fuse` on the target with a new superblock. Enables the idle commit if sync(2) will not reach the daemon.
+/// Mounts `fuse` on the target with a new superblock. [`make_sync_durable`] must follow.
 pub(super) fn create(
     fuse: &OwnedFd,
     claim: &mut Claim,
@@ -38,11 +43,19 @@ pub(super) fn create(
     let source = |kind| Source { kind, device: &paths.source, block_bytes: fs.block_size_bytes() };
     let is_native = options.transport == Transport::Native;
     let wants_syncfs = is_native && features::supports_syncfs();
+    // NFS-Ganesha builds file handles from the UUID of the device behind `st_dev`, or else from `st_dev` itself, which
+    // changes. It runs on mounts with `single` or `services`.
+    let needs_uuid = is_native && (options.single || options.runs_services());
+    let warn = |error: std::io::Error| tracing::warn!(mount_point = %target.display(), %error, "cannot mount on a loop device");
+    if is_native && !wants_syncfs && needs_sync(options) {
+        let uuid = (needs_uuid && !device.is_file()).then(|| fs.uuid());
+        match super::anchor::mount(fuse, source(FsType::FuseBlk), target, options, uuid) {
+            Ok(()) => return Ok(FsType::FuseBlk),
+            Err(error) => warn(error),
+        }
+    }
     let mut kind = FsType::Fuse;
-    // A mount with `single` or `services` uses the device on older kernels too: NFS-Ganesha builds file handles from
-    // the UUID of the device behind `st_dev`, or else from `st_dev` itself, which changes. Other mounts avoid `fuseblk`
-    // there, because those kernels make each close(2) on it wait for its RELEASE.
-    let wants_device = wants_syncfs || is_native && (options.single || options.runs_services());
+    let wants_device = wants_syncfs || needs_uuid;
     // mount(2) would silently reuse a superblock that has this device number.
     if wants_device && !leftover::is_held(device) {
         match claim.lend_for(|| syscall::mount(fuse, source(FsType::FuseBlk), target, options)) {
@@ -54,40 +67,47 @@ pub(super) fn create(
             None => {}
         }
     }
-    let mut problem = None;
     if wants_syncfs && kind == FsType::Fuse {
         match anchor::mount(fuse, source(FsType::FuseBlk), target, options) {
             Ok(()) => kind = FsType::FuseBlk,
-            Err(error) => problem = Some(error),
+            Err(error) => warn(error),
         }
     }
     if kind == FsType::Fuse {
         syscall::mount(fuse, source(kind), target, options)
             .map_err(|source| MountError::Refused { target: target.clone(), source })?;
     }
-    if needs_idle_commit(kind, options) {
-        fs.enable_idle_commit();
-        report_missing_sync(paths, problem);
-    }
     Ok(kind)
 }
 
-/// Whether the mount is writable and sync(2) does not reach its daemon.
-pub(super) fn needs_idle_commit(kind: FsType, options: &Options) -> bool {
-    !options.fs.read_only && (kind == FsType::Fuse || !features::supports_syncfs()) && !mutant!(NoIdleCommit)
+fn needs_sync(options: &Options) -> bool {
+    !options.fs.read_only && (features::supports_syncfs() || !mutant!(IgnoreSync))
 }
 
-fn report_missing_sync(paths: &MountPaths, problem: Option<std::io::Error>) {
-    const REMEDY: &str = "the node commits when idle; use fsync(2) or 'lunfs sync' to wait for the disk";
-    let mount_point = paths.target.display();
-    match problem {
-        Some(error) => {
-            tracing::warn!(%mount_point, %error, "sync(2) does not reach this mount: cannot mount fuseblk on a loop device; {REMEDY}");
-        }
-        None => {
-            tracing::info!(%mount_point, "sync(2) does not reach this mount: that needs Linux 6.18 and transport=native; {REMEDY}");
-        }
+/// Makes `fs` commit each change before its reply if sync(2) does not reach the daemon of the mount `id`, or as soon as
+/// it no longer does. Must be called before the daemon serves a request.
+pub(super) fn make_sync_durable(fs: &Arc<Fs>, id: FsId, kind: FsType, plan: &MountPlan<'_>, runtime: &Handle) {
+    if !needs_sync(&plan.options) || kind == FsType::FuseBlk && features::supports_syncfs() {
+        return;
     }
+    let (watched, target, runtime) = (Arc::downgrade(fs), plan.paths.target.clone(), runtime.clone());
+    let on_exit = move || {
+        let Some(fs) = watched.upgrade() else { return };
+        commit_each_change(&fs, &target, "the process that serves its anchor has exited");
+        // A failure makes the node withdraw.
+        runtime.spawn(async move { fs.commit().await });
+    };
+    if kind == FsType::Fuse || super::anchor::watch(id, on_exit).is_err() {
+        commit_each_change(fs, &plan.paths.target, "it has no anchor");
+    }
+}
+
+fn commit_each_change(fs: &Fs, target: &Path, cause: &str) {
+    fs.make_synchronous();
+    tracing::warn!(
+        mount_point = %target.display(),
+        "sync(2) does not reach this mount, because {cause}; the node commits each change before its reply, which is slow. Mount the volume again, with a free loop device and transport=native"
+    );
 }
 
 /// Keeps this process's mount namespace alive until its descriptors have been closed.

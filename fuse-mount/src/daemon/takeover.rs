@@ -17,6 +17,7 @@ use fs_core::fs::Fs;
 use mounts::restart::Takeover as Report;
 use node::linux::clock::now;
 use node::linux::{progress, waiting};
+use parking_lot::Mutex;
 use rustix::fs::FileType;
 use rustix::io::FdFlags;
 use serde::{Deserialize, Serialize};
@@ -54,6 +55,8 @@ impl MountDescription {
 pub(super) struct InheritedConnection {
     guardian: UnixStream,
     fuse: OwnedFd,
+    /// See [`crate::guardian::claim`].
+    pub(super) claim: Mutex<Option<OwnedFd>>,
     pub(super) ledger: Arc<Ledger>,
     pub(super) description: MountDescription,
 }
@@ -70,19 +73,29 @@ pub(super) fn descriptors() -> Option<[RawFd; 3]> {
 }
 
 impl InheritedConnection {
-    /// Takes ownership of the descriptors and opens the ledger. Must be called only once, with the result of
-    /// [`descriptors`].
+    /// Takes ownership of the descriptors and opens the ledger. Must be called only once, with the results of
+    /// [`descriptors`] and [`crate::guardian::claim::inherited`].
     ///
     /// # Errors
     /// The ledger is unusable.
-    pub(super) fn receive(descriptors: [RawFd; 3]) -> io::Result<Self> {
+    pub(super) fn receive(descriptors: [RawFd; 3], claim: Option<RawFd>) -> io::Result<Self> {
         // SAFETY: the guardian has left these descriptors open for this call, and nothing else uses them.
-        let [fuse, ledger, spill] = descriptors.map(|fd| unsafe { OwnedFd::from_raw_fd(fd) });
-        [&fuse, &ledger, &spill].into_iter().try_for_each(|fd| rustix::io::fcntl_setfd(fd, FdFlags::CLOEXEC))?;
+        let own = |fd| unsafe { OwnedFd::from_raw_fd(fd) };
+        let ([fuse, ledger, spill], claim) = (descriptors.map(own), claim.map(own));
+        [&fuse, &ledger, &spill]
+            .into_iter()
+            .chain(&claim)
+            .try_for_each(|fd| rustix::io::fcntl_setfd(fd, FdFlags::CLOEXEC))?;
         let guardian = UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
         rustix::stdio::dup2_stdin(File::open("/dev/null")?)?;
         let ledger = Arc::new(Ledger::open([ledger, spill].map(File::from))?);
-        Ok(Self { guardian, fuse, description: serde_json::from_slice(&ledger.description()?)?, ledger })
+        Ok(Self {
+            guardian,
+            fuse,
+            claim: Mutex::new(claim),
+            description: serde_json::from_slice(&ledger.description()?)?,
+            ledger,
+        })
     }
 
     /// Passes on what the mount waits for, to `lunfs status` and to the guardian.

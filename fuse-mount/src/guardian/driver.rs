@@ -4,7 +4,7 @@
 use std::collections::VecDeque;
 use std::fs::File;
 use std::io::{self, Read, Write};
-use std::os::fd::AsFd;
+use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::Child;
@@ -69,6 +69,8 @@ pub(crate) struct GuardianDriver<'a> {
     notes: Option<Notes>,
     /// The inodes whose attributes the kernel has not invalidated.
     pending: Vec<FuseNodeId>,
+    /// See [`super::claim`]. It is closed before the marker is removed, for which umount(8) waits.
+    _claim: Option<OwnedFd>,
     standby: Option<ConnectionStandby>,
     standby_marker: Option<StandbyMarker>,
     awaited: Awaited,
@@ -110,6 +112,7 @@ impl<'a> GuardianDriver<'a> {
             messages: Some(messages),
             notes: Some(notes),
             pending: Vec::new(),
+            _claim: None,
             standby: None,
             standby_marker: None,
             awaited: Awaited::Nothing,
@@ -314,6 +317,7 @@ impl<'a> GuardianDriver<'a> {
 
     /// Takes over the reading of the connection from the old daemon.
     fn hold(&mut self, ending: Ending) -> io::Result<()> {
+        self._claim = super::claim::take();
         self.standby_marker = StandbyMarker::create(self.fs);
         let ledger = Arc::clone(&self.ledger);
         let is_restart = ending == Ending::Restart;

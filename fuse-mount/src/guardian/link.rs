@@ -1,4 +1,4 @@
-//! Defines the interface from a daemon to its guardian: the FUSE connection as standard output, two environment
+//! Defines the interface from a daemon to its guardian: the FUSE connection as standard output, three environment
 //! variables, and a line of standard input for each message. Both processes run the same executable, so none of this is
 //! an interface between releases.
 

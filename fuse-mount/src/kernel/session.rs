@@ -73,6 +73,10 @@ impl<S: Service> Session<S> {
         }
     }
 
+    pub(crate) const fn service(&self) -> &Arc<S> {
+        &self.service
+    }
+
     /// The requests in flight. With fuser, which does not expose them, this is always empty.
     #[must_use]
     pub fn in_flight(&self) -> Arc<InFlightRequests> {

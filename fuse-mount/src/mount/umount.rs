@@ -1,16 +1,21 @@
 //! Implements the umount helper, which returns only when everything is on disk.
 
 use std::path::Path;
+use std::time::{Duration, Instant};
 
 use mounts::client::Daemon;
 use rustix::io::Errno;
 use rustix::mount::UnmountFlags;
 
 use super::drain;
-use crate::error::MountError;
+use crate::error::{MountError, one_line};
 use crate::system::connection::Connection;
-use crate::system::registry::{Registered, StandbyMarker, State};
+use crate::system::registry::{Registered, StandbyMarker, State, awaits_daemon};
 use crate::system::{mountinfo, syscall, target};
+
+/// How long an unmount without a daemon waits for the guardian to release the device, and how often it checks.
+const GUARDIAN_EXIT_MAX: Duration = Duration::from_secs(1);
+const POLL: Duration = Duration::from_millis(5);
 
 /// How to unmount.
 #[derive(Debug, Clone, Copy, Default)]
@@ -28,7 +33,8 @@ pub enum Unmounted {
     Ended,
     /// The mount is detached. The daemon exits when the volume is no longer in use.
     Detached,
-    /// The filesystem has another mount, in this or another mount namespace, so the daemon keeps running.
+    /// The filesystem has another mount, in this or another mount namespace, so the daemon keeps running. It has
+    /// committed all earlier changes.
     Elsewhere,
 }
 
@@ -83,10 +89,22 @@ pub fn umount(path: &Path, options: UmountOptions) -> Result<Unmounted, MountErr
         Err(_) => mountinfo::is_in_any_namespace(mount.fs),
     };
     if has_other_mount {
+        // A forced unmount has aborted the connection.
+        if !options.force && (daemon.is_some() || awaits_daemon(mount.fs)) {
+            let failed = |error: mounts::sync::SyncError| MountError::NotClean {
+                device: mount.source,
+                problem: one_line(&error),
+            };
+            mounts::sync::commit_for_unmount(mount.fs).map_err(failed)?;
+        }
         return Ok(Unmounted::Elsewhere);
     }
     if let Some(daemon) = daemon {
         await_daemon_exit(daemon)?;
+    }
+    let began = Instant::now();
+    while awaits_daemon(mount.fs) && began.elapsed() < GUARDIAN_EXIT_MAX {
+        std::thread::sleep(POLL);
     }
     if has_lost {
         let problem = "the daemon had died or was evicted before it committed them".to_owned();

@@ -10,7 +10,7 @@
 //!   memory pressure or another program could not do.
 //! * The proxy does not keep a connection alive that no daemon or guardian holds ([`worker::serve`]).
 
-mod socket;
+pub(crate) mod socket;
 pub(crate) mod worker;
 
 use std::io;
@@ -87,9 +87,14 @@ struct Worker {
 }
 
 /// The byte of /dev/fuse that is locked for as long as a daemon or guardian holds the connection `number`. By it the
-/// proxy detects that both have exited.
-fn holder_byte(number: u32) -> Range {
+/// proxy and an anchor's server detect that both have exited.
+pub(crate) fn holder_byte(number: u32) -> Range {
     Range { start: number.into(), len: 1 }
+}
+
+/// Locks the [`holder_byte`] of the connection `number`, whose requests are read from `served`.
+pub(crate) fn hold_connection(served: BorrowedFd<'_>, number: u32) -> io::Result<()> {
+    ofd::try_lock(served, LockType::Shared, holder_byte(number))
 }
 
 /// Sends this process's calls to a proxy from now on. `served` is the descriptor from which the requests of the
@@ -97,8 +102,7 @@ fn holder_byte(number: u32) -> Range {
 pub(crate) fn enable(served: BorrowedFd<'_>, clone: OwnedFd, number: u32, is_lazy: bool) {
     // The proxy sees the lock only through the same device node.
     let node = |fd: BorrowedFd<'_>| rustix::fs::fstat(fd).map(|stat| (stat.st_dev, stat.st_ino));
-    let is_locked =
-        node(served) == node(clone.as_fd()) && ofd::try_lock(served, LockType::Shared, holder_byte(number)).is_ok();
+    let is_locked = node(served) == node(clone.as_fd()) && hold_connection(served, number).is_ok();
     let watched = is_locked.then_some(number);
     let proxy = Arc::new(Proxy { fuse: clone, watched, idle: Mutex::default(), state: Mutex::default() });
     if !is_lazy {

@@ -19,10 +19,10 @@ struct Rights {
 
 /// One end of a `SOCK_SEQPACKET` socket pair.
 #[derive(Debug)]
-pub(super) struct MessageSocket(UnixStream);
+pub(crate) struct MessageSocket(UnixStream);
 
 impl MessageSocket {
-    pub(super) fn pair() -> io::Result<(Self, Self)> {
+    pub(crate) fn pair() -> io::Result<(Self, Self)> {
         let mut fds = [0; 2];
         // SAFETY: the call writes two descriptors to `fds`.
         if unsafe { libc::socketpair(libc::AF_UNIX, libc::SOCK_SEQPACKET | libc::SOCK_CLOEXEC, 0, fds.as_mut_ptr()) }
@@ -35,12 +35,12 @@ impl MessageSocket {
     }
 
     /// Makes [`MessageSocket::receive`] fail with `WouldBlock` after `timeout`.
-    pub(super) fn set_timeout(&self, timeout: Duration) -> io::Result<()> {
+    pub(crate) fn set_timeout(&self, timeout: Duration) -> io::Result<()> {
         self.0.set_read_timeout(Some(timeout))
     }
 
     /// Sends `message`, which must not be empty, with a copy of `fd`.
-    pub(super) fn send(&self, message: &[u8], fd: Option<BorrowedFd<'_>>) -> io::Result<()> {
+    pub(crate) fn send(&self, message: &[u8], fd: Option<BorrowedFd<'_>>) -> io::Result<()> {
         let mut data = libc::iovec { iov_base: message.as_ptr().cast_mut().cast(), iov_len: message.len() };
         let mut rights = Rights::new(fd.map_or(-1, |fd| fd.as_raw_fd()));
         let header = header(&mut data, fd.map(|_| &mut rights));
@@ -49,7 +49,7 @@ impl MessageSocket {
     }
 
     /// Receives one message. Fails with `UnexpectedEof` when the other end is closed.
-    pub(super) fn receive(&self) -> io::Result<(Vec<u8>, Option<OwnedFd>)> {
+    pub(crate) fn receive(&self) -> io::Result<(Vec<u8>, Option<OwnedFd>)> {
         let mut message = [0; MESSAGE_MAX_BYTES];
         let mut rights = Rights::new(-1);
         let mut data = libc::iovec { iov_base: message.as_mut_ptr().cast(), iov_len: message.len() };

@@ -61,7 +61,7 @@ fn start(socket: &OwnedFd, execute: Execute) -> io::Result<JoinHandle<()>> {
     let number = socket.as_raw_fd();
     let thread = std::thread::Builder::new().name("lunfs-worker".to_owned()).stack_size(STACK_BYTES);
     let worker = thread.spawn(move || {
-        let socket = isolate(number);
+        let socket = isolate(number).map(MessageSocket::from);
         drop(isolated);
         let _namespace = pin_namespace();
         socket.and_then(|socket| work(&socket, execute)).ok();
@@ -71,7 +71,7 @@ fn start(socket: &OwnedFd, execute: Execute) -> io::Result<JoinHandle<()>> {
 }
 
 /// Returns this thread's copy of `kept`, and closes its other descriptors.
-fn isolate(kept: RawFd) -> io::Result<MessageSocket> {
+pub(crate) fn isolate(kept: RawFd) -> io::Result<OwnedFd> {
     // SAFETY: this thread uses only `kept` and the descriptors that it gets afterwards, and passes none to another.
     if unsafe { libc::unshare(libc::CLONE_FILES | libc::CLONE_FS) } != 0 {
         return Err(io::Error::last_os_error());
@@ -82,7 +82,7 @@ fn isolate(kept: RawFd) -> io::Result<MessageSocket> {
         unsafe { libc::close(fd) };
     }
     // SAFETY: the caller's descriptor was open when the table was copied, and nothing owns the copy.
-    Ok(MessageSocket::from(unsafe { OwnedFd::from_raw_fd(kept) }))
+    Ok(unsafe { OwnedFd::from_raw_fd(kept) })
 }
 
 fn work(socket: &MessageSocket, execute: Execute) -> io::Result<()> {

@@ -1,7 +1,9 @@
 //! Checks the kernel features that a mount uses.
 
+use std::path::Path;
+
 use mounts::client::Daemon;
-use mounts::{features, mountinfo};
+use mounts::features;
 use support::proc;
 
 use super::Finding;
@@ -72,16 +74,17 @@ fn fuse((major, minor): (u32, u32)) -> Vec<Finding> {
 }
 
 fn syncfs(daemon: Option<&Daemon>) -> Finding {
-    let mounts = mountinfo::read().unwrap_or_default();
-    let mount = daemon.and_then(|daemon| mountinfo::at(&mounts, daemon.mounted_on()));
-    let remedy = if !features::supports_syncfs() {
-        "Use fsync(2) or lunfs sync, or Linux 6.18 or later."
-    } else if mount.is_some_and(|mount| !mount.kind.starts_with("fuseblk")) {
-        "Use fsync(2) or lunfs sync, or mount again with a free loop device and transport=native."
-    } else {
+    let has_anchors = || features::supports_syncfs() || Path::new("/dev/loop-control").exists();
+    let symptoms = daemon.and_then(|daemon| daemon.symptoms().ok());
+    if symptoms.map_or_else(has_anchors, |symptoms| !symptoms.commits_each_change) {
         return Finding::ok(CHECK, "sync(2) and syncfs(2) wait for the disk.");
-    };
-    Finding::warning(CHECK, "sync(2) and syncfs(2) return without waiting for the disk.", remedy)
+    }
+    Finding::warning(
+        CHECK,
+        "sync(2) and syncfs(2) do not reach the daemon, so it commits each change before its reply, which is slow. \
+         Stores to mappings need msync(2).",
+        "Mount the volume again, with a free loop device (/dev/loop-control) and transport=native.",
+    )
 }
 
 #[cfg(test)]

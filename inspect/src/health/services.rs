@@ -23,6 +23,12 @@ pub struct Services {
 }
 
 impl Services {
+    /// Whether the daemon commits each change, because sync(2) does not reach it.
+    #[must_use]
+    pub const fn commits_each_change(&self) -> bool {
+        self.symptoms.commits_each_change
+    }
+
     /// The memory use of the daemon.
     #[doc(hidden)]
     #[must_use]

@@ -40,11 +40,6 @@ fn fstype(dir: &Path) -> String {
     mountinfo().into_iter().rfind(|line| line.dir == dir).expect("it is mounted").fstype
 }
 
-/// The type of a mount that cannot use the volume's own block device.
-fn fstype_without_device() -> &'static str {
-    if need::linux() >= (6, 18) { "fuseblk.lunfs" } else { "fuse.lunfs" }
-}
-
 #[test]
 fn every_operation_works_over_both_transports() {
     let Some((_watchdog, scratch)) = needs("transports") else { return };
@@ -149,7 +144,7 @@ fn only_the_native_transport_mounts_a_device_as_fuseblk() {
     }
     drop(device);
     let mount = Mount::new(&image, &dir, "single,transport=native");
-    assert_eq!(fstype(&dir), fstype_without_device());
+    assert_eq!(fstype(&dir), "fuseblk.lunfs");
     mount.umount();
     image.assert_clean();
 }
@@ -197,6 +192,7 @@ for at in (0, 4096, 40960, 299008 // 4096 * 4096):
     assert part and page[:len(part)] == part, at
 print("hole", *struct.unpack("i", fcntl.ioctl(file, 1, struct.pack("i", (1 << 20) // size))))
 "#;
+    need::linux_at_least((6, 18), "a writable mount without an anchor");
     let Some((_watchdog, scratch)) = needs("fibmap") else { return };
     let image = volume(&scratch, "volume.img");
     let device = LoopDevice::attach(image.image(), &[]);
@@ -216,7 +212,6 @@ print("hole", *struct.unpack("i", fcntl.ioctl(file, 1, struct.pack("i", (1 << 20
 
 #[test]
 fn syncfs_reaches_the_daemon_of_a_device() {
-    need::linux_at_least((6, 18), "SYNCFS");
     let Some((_watchdog, scratch)) = needs("syncfs") else { return };
     let image = volume(&scratch, "volume.img");
     let device = LoopDevice::attach(image.image(), &[]);
@@ -246,7 +241,7 @@ fn a_dead_mount_that_is_still_in_use_does_not_stop_the_next_one() {
     mount.kill();
     // The kernel keeps the old superblock, and its claim on the device, as long as a file is open.
     let mount = Mount::new(&volume, &dir, "single,transport=native");
-    assert_eq!(fstype(&dir), fstype_without_device());
+    assert_eq!(fstype(&dir), "fuseblk.lunfs");
     assert_eq!(fs::read_to_string(dir.join("file")).unwrap(), "content");
     mount.umount();
     drop(open);

@@ -123,8 +123,8 @@ for flags in os.O_DIRECT, os.O_APPEND, os.O_APPEND, 0:
 
     let doctor = run(need::lunfs(), ["doctor".as_ref(), nodes.dir(0).as_os_str()]).text();
     let doctor = doctor.split_whitespace().collect::<Vec<_>>().join(" ");
-    assert!(doctor.contains("mmap_disable = yes") && doctor.contains("return without waiting"), "{doctor}");
-    assert!(mountinfo().iter().any(|line| line.dir == nodes.dir(0) && line.fstype == "fuse.lunfs"));
+    assert!(doctor.contains("mmap_disable = yes") && doctor.contains("wait for the disk"), "{doctor}");
+    assert!(mountinfo().iter().any(|line| line.dir == nodes.dir(0) && line.fstype == "fuseblk.lunfs"));
     assert_eq!(explanations(), 1);
     nodes.end();
 }

@@ -163,8 +163,10 @@ fn readdir_sees_files_created_before_it_began() {
     for options in ["single", "single,transport=fuser", "node=one"] {
         let mount = Mount::new(&volume, &scratch.path("mnt"), options);
         let dir = mount.path("dir");
-        std::fs::create_dir(&dir).unwrap();
-        (0..10_000).for_each(|number| drop(File::create(dir.join(name(number))).unwrap()));
+        // Only once, because the fuser transport commits each change.
+        if std::fs::create_dir(&dir).is_ok() {
+            (0..10_000).for_each(|number| drop(File::create(dir.join(name(number))).unwrap()));
+        }
         let mut early = std::fs::read_dir(&dir).unwrap();
         assert_eq!(early.by_ref().take(8000).count(), 8000);
         let new: Vec<String> = (0..50).map(|number| format!("new{number}")).collect();
@@ -175,7 +177,7 @@ fn readdir_sees_files_created_before_it_began() {
         let names: HashSet<_> =
             std::iter::once(first).chain(late.map(|entry| entry.unwrap())).map(|entry| entry.file_name()).collect();
         assert!(new.iter().all(|name| names.contains(std::ffi::OsStr::new(name))), "{options}: names are missing");
-        std::fs::remove_dir_all(&dir).unwrap();
+        new.iter().for_each(|name| std::fs::remove_file(dir.join(name)).unwrap());
         mount.umount();
     }
 }

@@ -1,4 +1,4 @@
-//! sync(2), syncfs(2), `lunfs sync` and the idle commit make changes survive the death of the daemon.
+//! sync(2), syncfs(2), umount(2) and `lunfs sync` make changes survive the death of the daemon.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)] // A failed check panics.
 
 use lunfs_tests::command::bash;
@@ -13,7 +13,7 @@ const PRELUDE: &str = include_str!("durable_sync/prelude.sh");
 /// Runs `script` in mount and PID namespaces of its own, then checks the volume.
 fn scenario(name: &'static str, script: &str) {
     need::root_and_fuse();
-    need::tools(&["fsck.gfs2", "losetup", "unshare", "setarch", "findmnt", "python3"]);
+    need::tools(&["fsck.gfs2", "losetup", "unshare", "findmnt", "python3", "blkid", "pgrep"]);
     let _watchdog = Watchdog::minutes(name, 10);
     let scratch = Scratch::new(name);
     let volume = Volume::make(scratch.path("volume.img"), "256M", &["-j", "2", "-J", "8M"]);
@@ -25,23 +25,14 @@ fn scenario(name: &'static str, script: &str) {
     volume.assert_clean();
 }
 
-/// The same for a scenario that needs a kernel which sends SYNCFS.
-fn syncfs_scenario(name: &'static str, script: &str) {
-    if need::linux() < (6, 18) {
-        println!("not run: SYNCFS needs Linux 6.18");
-        return;
-    }
-    scenario(name, script);
-}
-
 #[test]
 fn syncfs_is_durable_on_a_device_also_after_a_remount_beside_the_dead_superblock() {
-    syncfs_scenario(
+    scenario(
         "syncfs-device",
         r#"
         node a "$device"
         listed_as a fuseblk.lunfs "$device"
-        test "$(mountpoint -d a)" = "$(mountpoint -x "$device")"
+        has_served_anchor || test "$(mountpoint -d a)" = "$(mountpoint -x "$device")"
         fill a/first; sync -f a
         exec 7< a/first/1
         crash a
@@ -58,7 +49,7 @@ fn syncfs_is_durable_on_a_device_also_after_a_remount_beside_the_dead_superblock
 
 #[test]
 fn syncfs_is_durable_for_a_second_node_on_the_same_device() {
-    syncfs_scenario(
+    scenario(
         "syncfs-peer",
         r#"
         node a "$device"; node b "$device"
@@ -73,7 +64,7 @@ fn syncfs_is_durable_for_a_second_node_on_the_same_device() {
 
 #[test]
 fn syncfs_is_durable_on_an_image_file_and_no_loop_device_stays() {
-    syncfs_scenario(
+    scenario(
         "syncfs-image",
         r#"
         node a "$image"
@@ -135,22 +126,121 @@ fn lunfs_sync_waits_for_a_restart() {
 }
 
 #[test]
-fn an_idle_node_commits_if_the_kernel_sends_no_syncfs() {
+fn syncfs_is_durable_without_the_request_also_after_a_restart_and_a_crash() {
     scenario(
-        "idle-commit",
+        "served-anchor",
         r#"
-        old_kernel_node a "$image"
-        listed_as a fuse.lunfs "$image"
-        fill a/files
-        mkdir a/last-change-of-this-test
-        # The name reaches the disk only with the commit that contains it.
-        eventually grep -q last-change-of-this-test "$image"
-        # A second commit starts only when the first is complete.
-        mkdir a/one-more-change-of-this-test
-        eventually grep -q one-more-change-of-this-test "$image"
-        crash a
-        intact a/files
+        old_kernel_node a "$device"
+        has_served_anchor; [[ $(lunfs status a) != *"commits each change"* ]]
+        fill a/first; sync -f a; crash a; intact a/first
+        fill a/second; sync -f a; crash a; intact a/second
+        lunfs restart a
+        fill a/third; sync -f a; crash a; intact a/third
         umount.lunfs a
+        has_exited() { ! has_served_anchor; }; eventually has_exited
+        "#,
+    );
+}
+
+/// NFS-Ganesha builds its file handles from the UUID of the device behind `st_dev`.
+#[test]
+fn a_served_anchor_makes_single_and_services_durable_and_shows_the_uuid_of_the_volume() {
+    scenario(
+        "anchor-uuid",
+        r#"
+        uuid=$(blkid -p -s UUID -o value "$device")
+        for option in single services; do
+            options=,$option old_kernel_node a "$device"
+            test "$(anchor a)" != "$device"
+            test "$(blkid -c /dev/null -s UUID -o value "$(anchor a)")" = "$uuid"
+            store_and_sync a/mapped-$option "$(daemon a)"
+            if test $option = single; then eventually old_kernel_node a "$device"; fi
+            test "$(tr -cd x < a/mapped-$option | wc -c)" = 32768
+            umount.lunfs a
+        done
+        "#,
+    );
+}
+
+#[test]
+fn without_the_request_syncfs_fails_from_the_kill_of_its_daemon_until_the_loss_is_cleared() {
+    scenario(
+        "anchor-killed-daemon",
+        r#"
+        options=,dead_after=120 old_kernel_node a "$image"
+        # After the first refusal, the kernel sends no SYNCFS.
+        sync -f a; fill a/files; pid=$(daemon a)
+        python3 -c 'import ctypes, os, signal, sys
+root = os.open("a", 0); os.kill(int(sys.argv[1]), signal.SIGSTOP)
+sys.exit(ctypes.CDLL(None).syncfs(root) == 0)' "$pid" &
+        eventually grep -q '^State:.D' /proc/$!/status
+        kill -KILL "$pid"; wait $!
+        eventually replaced a "$pid"
+        if sync -f a; then false; fi
+        # As for periodic writeback, no program takes the error of this write.
+        python3 -c 'import ctypes, os, sys, time
+anchor, zero = os.open(sys.argv[1], 0), ctypes.c_long(0)
+assert ctypes.CDLL(None).sync_file_range(anchor, zero, zero, 2) == 0
+while open(sys.argv[2]).read().split() != ["0", "0"]: time.sleep(0.01)' "$(anchor a)" "/sys/dev/block/$(mountpoint -d a)/inflight"
+        lunfs clear a; sync -f a
+        umount.lunfs a
+        "#,
+    );
+}
+
+#[test]
+fn a_mount_that_sync_does_not_reach_commits_each_change_and_says_so() {
+    scenario(
+        "commit-each-change",
+        r#"
+        says_so() { [[ $(lunfs status a) = *"commits each change"* ]]; }
+        old_kernel_node a "$image"
+        fill a/earlier
+        kill -KILL "$(anchor_server)"; eventually says_so
+        fill a/later; crash a; intact a/earlier; intact a/later
+        says_so; fill a/inherited; crash a; intact a/inherited
+        umount.lunfs a
+        mount --bind /dev/null /dev/loop-control
+        node a "$image"; listed_as a fuse.lunfs "$image"; says_so
+        fill a/unanchored; crash a; intact a/unanchored
+        umount.lunfs a
+        "#,
+    );
+}
+
+#[test]
+fn an_unmount_is_durable_without_the_helper_and_beside_a_bind_mount() {
+    scenario(
+        "umount",
+        r#"
+        old_kernel_node a "$image"; mkdir b; mount --bind a b
+        fill a/bound; umount.lunfs a; crash b; intact b/bound
+        fill b/last
+        python3 -c 'import ctypes, os, sys
+assert ctypes.CDLL(None).umount2(b"b", 0) == 0
+os.system(f"kill -KILL {sys.argv[1]}")' "$(daemon b)"
+        eventually node a "$image"; intact a/last
+        umount.lunfs a
+        "#,
+    );
+}
+
+#[test]
+fn the_device_stays_busy_between_daemons_and_is_free_after_the_unmount() {
+    scenario(
+        "claimed",
+        r#"
+        is_free() { python3 -c 'import os, sys; os.open(sys.argv[1], os.O_EXCL)' "$device"; }
+        old_kernel_node a "$device"
+        python3 -c 'import contextlib, os, sys, time
+while not os.path.exists("done"):
+    with contextlib.suppress(OSError):
+        os.open(sys.argv[1], os.O_EXCL); sys.exit("the device was free")
+    open("probing", "w"); time.sleep(0.002)' "$device" &
+        eventually test -e probing
+        lunfs restart a; crash a; lunfs restart a
+        touch done; wait $!
+        umount.lunfs a; is_free
         "#,
     );
 }
@@ -251,6 +341,5 @@ fn sync_of_the_whole_machine_includes_dirty_mmap_pages() {
     if std::env::var_os("LUNFS_IN_GUEST").is_none() {
         need::skip("needs a guest, because sync(2) would disturb other tests");
     }
-    need::linux_at_least((6, 18), "SYNCFS");
     scenario("sync-mapped", include_str!("durable_sync/sync_mapped.sh"));
 }

@@ -388,7 +388,8 @@ fn a_forced_unmount_ends_the_wait() {
     fs::write(pair.peer.path("file"), "later").unwrap();
     let mut waiting = Command::new("cat").arg(&path).spawn().unwrap();
     until("it waits", WAIT_MAX, || waits_for_the_mount(&waiting));
-    bash(r#"umount -f "$1" || umount "$1""#, [pair.node.dir()]).ok();
+    // The aborted reader keeps the mount busy until it has run.
+    bash(r#"umount -f "$1" || timeout 60 sh -c 'until umount "$0"; do sleep 0.05; done' "$1""#, [pair.node.dir()]).ok();
     assert!(!waiting.wait().unwrap().success());
     until("the guardian has exited", WAIT_MAX, || {
         run("pgrep", ["-f".as_ref(), pair.node.dir().as_os_str()]).status == 1

@@ -222,7 +222,7 @@ fn an_overwrite_is_flushed_with_o_dsync_and_also_committed_with_o_sync() {
             serde_json::from_value(daemon.call_extended(ExtendedCommand::Activity).unwrap()).unwrap();
         ["write", "flush"].map(|kind| activity.disk[kind].requests)
     };
-    // Periodic commits and the idle commit add a few requests.
+    // Periodic commits add a few requests.
     for (flag, writes) in [(libc::O_DSYNC, 100..200), (libc::O_SYNC, 300..400)] {
         let (file, before) = (open_direct(&path, flag), requests());
         for _ in 0..100 {

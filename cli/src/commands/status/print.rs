@@ -41,9 +41,16 @@ pub(super) fn show_mount(
     }
     faults.iter().try_for_each(|faults| show_faults(out, "faults", faults))?;
     let maintenance = maintenance_warnings(&services.overview, &place);
-    let warnings =
-        [maintenance, quota_warnings(replies, &place), unknown_node_warnings(replies), fencing_warnings(fencing)]
-            .concat();
+    let slow = "sync(2) does not reach this mount, so it commits each change, which is slow. See: lunfs doctor";
+    let sync_warnings = Vec::from_iter(services.commits_each_change().then(|| slow.to_owned()));
+    let warnings = [
+        maintenance,
+        quota_warnings(replies, &place),
+        unknown_node_warnings(replies),
+        fencing_warnings(fencing),
+        sync_warnings,
+    ]
+    .concat();
     if !warnings.is_empty() || out.is_json() {
         out.lines("warnings", warnings.into_iter())?;
     }

@@ -156,6 +156,24 @@ impl Coherence {
         }
     }
 
+    /// Waits for the dirty mappings of a sync(2) that has sent no SYNCFS. A kernel that writes back copies of pages has
+    /// queued them all. Its cache then stays, which matters because the periodic writeback of an anchor looks the same.
+    pub(crate) async fn await_synced_mappings(&self) {
+        let Some(kernel) = self.kernel.get() else { return };
+        if !kernel.writes_back_copies() {
+            return self.write_back_all_mappings().await;
+        }
+        let nodes = match &self.policy {
+            CachePolicy::Shared(cache) => {
+                cache.table.lock().select(|inode| inode.file.as_ref().is_some_and(|file| file.mappers > 0))
+            }
+            CachePolicy::Unshared(unshared) => unshared.mappable_files(),
+        };
+        for writeback in nodes.into_iter().filter_map(|node| kernel.await_writeback(node, ALL)) {
+            writeback.await;
+        }
+    }
+
     /// Whether a mapping has changed the file. msync(2) arrives as fdatasync(2), and must make the new mtime durable.
     pub(crate) fn has_writeback(&self, node: FuseNodeId) -> bool {
         match &self.policy {

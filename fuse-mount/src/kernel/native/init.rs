@@ -28,6 +28,7 @@ const WANTED: u64 = init::ASYNC_READ
     | init::MAX_PAGES
     | init::EXPLICIT_INVAL_DATA
     | init::HANDLE_KILLPRIV_V2
+    | init::HAS_SYNCFS
     | init::EXT;
 
 /// The additional capabilities for ACLs. The first two belong together: if the kernel applied the umask, a directory's
@@ -43,11 +44,12 @@ const SINGLE_NODE_ONLY: u64 = init::CACHE_SYMLINKS | init::EXPLICIT_INVAL_DATA;
 const MINOR_WAITS_FOR_PAGES: u32 = 44;
 /// The wanted capabilities that are younger than the oldest version, each with the version that has introduced it.
 /// `REQUEST_TIMEOUT` is not among them, because it only overrides a setting of the real kernel.
-const INTRODUCED: [(u32, u64); 4] = [
+const INTRODUCED: [(u32, u64); 5] = [
     (33, init::HANDLE_KILLPRIV_V2 | init::SETXATTR_EXT),
     (36, init::EXT),
     (39, init::DIRECT_IO_ALLOW_MMAP),
     (41, init::ALLOW_IDMAP),
+    (47, init::HAS_SYNCFS),
 ];
 
 /// For [`Service::caches_shared`].

@@ -54,7 +54,10 @@ fn a_limit_on_the_version_withholds_the_later_capabilities() {
     let offer = offer_of(7, 45, u64::MAX);
     assert_eq!(offer.limited_to(u32::MAX), offer);
     let limited = offer.limited_to(38);
-    assert_eq!((limited.minor, init::names(!limited.flags)), (38, vec!["DIRECT_IO_ALLOW_MMAP", "ALLOW_IDMAP"]));
+    assert_eq!(
+        (limited.minor, init::names(!limited.flags)),
+        (38, vec!["DIRECT_IO_ALLOW_MMAP", "ALLOW_IDMAP", "HAS_SYNCFS"])
+    );
 }
 
 #[test]

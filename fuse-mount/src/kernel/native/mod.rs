@@ -27,6 +27,7 @@ use super::interruption::InFlightRequests;
 use super::service::Service;
 
 pub(crate) mod abi;
+pub(crate) mod backing;
 mod channel;
 mod decode;
 mod init;
@@ -125,13 +126,14 @@ impl<S: Service> NativeSession<S> {
         let mut negotiate = || init::negotiate(&first, &mut buffer, &options, init::optional(&*service));
         let negotiated =
             if let Some(interceptor) = &interceptor { interceptor.negotiated(&mut negotiate) } else { negotiate() }?;
+        let has_late_writes = !init::waits_for_pages(negotiated.protocol.minor);
         let shared = Shared {
             service,
             driver,
             requests: Arc::new(InFlightRequests::default()),
             retrievals: Arc::default(),
-            late: (options.shared && !init::waits_for_pages(negotiated.protocol.minor)).then(Arc::default),
-            readers: options.shared.then(Arc::default),
+            late: has_late_writes.then(Arc::default),
+            readers: (options.shared || has_late_writes).then(Arc::default),
             writes: Arc::default(),
             appends: options.shared,
             interceptor,

@@ -38,9 +38,9 @@ pub(super) struct Shared<S> {
     pub(super) driver: OperationDriver,
     pub(super) requests: Arc<InFlightRequests>,
     pub(super) retrievals: Arc<Retrievals>,
-    /// Present on a shared mount if an invalidation can return before its writeback has arrived.
+    /// Present if an invalidation can return before its writeback has arrived.
     pub(super) late: Option<Arc<LateWrites>>,
-    /// Present on a shared mount.
+    /// Present on a shared mount, and if `late` is.
     pub(super) readers: Option<Arc<Readers>>,
     pub(super) writes: Arc<Writes>,
     /// The service chooses the offset of an append.

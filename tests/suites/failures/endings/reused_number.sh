@@ -14,5 +14,5 @@ until [ -e "$connection" ]; do
 done
 kill -CONT "$(pgrep -P $tracer)"
 status=0; wait $tracer || status=$?
-cut -d' ' -f2 /proc/self/mounts | grep "^$others/" | xargs -r umount -ic
+cut -d' ' -f2 /proc/self/mounts | { grep "^$others/" || true; } | xargs -r umount -ic
 exit $status

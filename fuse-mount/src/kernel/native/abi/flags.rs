@@ -52,6 +52,7 @@ pub(crate) mod init {
         ALLOW_IDMAP = 40,
         OVER_IO_URING = 41,
         REQUEST_TIMEOUT = 42,
+        HAS_SYNCFS = 44,
     }
 
     /// The names of the bits that are set, for logs.

@@ -1,4 +1,4 @@
-//! The constants of FUSE 7.45, and the structures that the transport uses.
+//! The constants of FUSE 7.45, `HAS_SYNCFS` of 7.47, and the structures that the transport uses.
 //!
 //! Source: include/uapi/linux/fuse.h. All opcodes are declared, so that any request can be named. Integers are in the
 //! host's byte order. No structure has implicit padding, and each size is checked at compile time.
