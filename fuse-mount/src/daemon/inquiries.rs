@@ -1,5 +1,6 @@
-//! The questions that daemons ask each other for `lunfs top`, `lunfs locks`, syncs and directory locks. Requests and replies are JSON.
-//! A daemon sends an empty reply to a request that it cannot parse, so an older release needs no negotiation.
+//! The questions that daemons ask each other for `lunfs top`, `lunfs locks`, syncs and directory locks. Requests and
+//! replies are JSON. A daemon sends an empty reply to a request that it cannot parse, so an older release needs no
+//! negotiation.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};

@@ -64,6 +64,7 @@ mod priority;
 #[doc(hidden)]
 pub mod proxy;
 mod quota_usage;
+mod recorded_losses;
 mod restart;
 mod roster;
 mod scrub;

@@ -4,8 +4,8 @@
 //! therefore not asked again, and a sync in a cluster without losses sends no message.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use futures_util::future::BoxFuture;
@@ -15,6 +15,8 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use super::inquiries::{Inquiry, ask};
+use super::recorded_losses::RecordedLosses;
+use crate::control::faults::Report;
 use crate::takeover::{PeerLosses, Rewrite, SyncCheck, Tracker};
 
 /// How often new peers are asked, and rewrites are sent.
@@ -47,6 +49,8 @@ impl LossReply {
 struct Peers {
     cluster: ClusterHandle,
     clock: Arc<dyn Clock>,
+    tracker: Weak<Tracker>,
+    recorded: RecordedLosses,
     /// The members that have no loss.
     intact: Mutex<BTreeSet<String>>,
     /// Some member was not among them when that was last checked.
@@ -57,14 +61,22 @@ struct Peers {
 }
 
 /// Makes the syncs of `tracker` ask the peers, until it leaves the connection.
-pub(super) fn follow(cluster: ClusterHandle, tracker: &Arc<Tracker>) {
+pub(super) fn follow(cluster: ClusterHandle, tracker: &Arc<Tracker>, recorded: RecordedLosses) {
     let (intact, has_suspects, rewritten, sending) = Default::default();
     let clock = Arc::clone(&tracker.host.clock);
-    let peers = Arc::new(Peers { cluster, clock, intact, has_suspects, rewritten, sending });
+    let peers = Arc::new(Peers {
+        cluster,
+        clock,
+        tracker: Arc::downgrade(tracker),
+        recorded,
+        intact,
+        has_suspects,
+        rewritten,
+        sending,
+    });
     tracker.peer_losses.set(Arc::<Peers>::clone(&peers)).ok();
-    let tracker = Arc::downgrade(tracker);
     Arc::clone(&peers.clock).spawn(async move {
-        while tracker.upgrade().is_some_and(|tracker| !tracker.is_closed()) {
+        while peers.tracker.upgrade().is_some_and(|tracker| !tracker.is_closed()) {
             peers.ask(None).await;
             peers.clock.sleep(POLL).await;
         }
@@ -84,6 +96,14 @@ impl Peers {
         intact.retain(|id| ids.remove(id) || own.is_none());
         self.has_suspects.store(!ids.is_empty(), Ordering::Relaxed);
         ids
+    }
+
+    async fn is_on_record(&self, check: SyncCheck) -> bool {
+        let epoch = self.cluster.present().0.number;
+        let answering = self.suspects();
+        let has_own_loss = self.tracker.upgrade().is_some_and(|tracker| tracker.may_fail_syncs());
+        let answered = |report: &Report| if report.is_local { has_own_loss } else { answering.contains(&report.id) };
+        self.recorded.fail(check, epoch, answered).await
     }
 
     /// Whether `check` fails on a peer. `None`: one has not told.
@@ -114,7 +134,7 @@ impl PeerLosses for Peers {
             let began = Instant::now();
             while began.elapsed() < ANSWER_MAX {
                 if let Some(fails) = self.ask(Some(check)).await {
-                    return fails;
+                    return fails || self.is_on_record(check).await;
                 }
                 self.clock.sleep(RETRY_AFTER).await;
             }

@@ -20,6 +20,7 @@ use super::file_locks::LockLister;
 use super::guardian_handle::GuardianHandle;
 use super::mount_watch::{MountWatch, watch};
 use super::plan::{DaemonRole, MountPaths, MountPlan};
+use super::recorded_losses::RecordedLosses;
 use super::registry::{Record, Registration, StandbyMarker, State};
 use super::restart::DaemonRestart;
 use super::scrub::ScrubRunner;
@@ -130,7 +131,8 @@ impl ActiveMount {
         if let Some(cluster) = volume.cluster() {
             super::inquiries::answer(&cluster, &volume.fs, tracker.as_ref(), lock_lister.clone(), usage.clone());
             if let Some(tracker) = tracker.as_ref().filter(|_| volume.mode.is_shared()) {
-                super::peer_losses::follow(cluster, tracker);
+                let recorded = RecordedLosses::new(faults.clone(), Arc::downgrade(&volume.fs));
+                super::peer_losses::follow(cluster, tracker, recorded);
             }
         }
         let registration = register(fs, &plan.paths, volume.fs.uuid());

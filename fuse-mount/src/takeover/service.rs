@@ -75,11 +75,13 @@ pub(crate) trait SurvivorLocks: Send + Sync {
 #[serde(rename_all = "snake_case")]
 pub(crate) enum SyncCheck {
     Volume,
-    /// `includes_path`: the sync also vouches for the names that have led to the file.
+    /// `includes_path`: the sync also vouches for the names that have led to the file. `is_new`: the asking
+    /// daemon has created it.
     File {
         node: u64,
         generation: u64,
         includes_path: bool,
+        is_new: bool,
     },
 }
 

@@ -243,7 +243,8 @@ def full_volume(it):
     # Each free extent costs a request to the disk. A loop that outlasts this call would fill the volume again.
     it.machine.run("for size in 16M 1M 4K; do while fallocate -l $size $M/ballast$((i++)); do :; done; done", 900)
     time.sleep(min(it.seconds, 12))
-    remove = "mountpoint -q $M && rm -f $M/ballast* && lunfs sync $M"
+    # With a loss on record, the sync runs and then fails.
+    remove = "mountpoint -q $M && rm -f $M/ballast* && { lunfs sync $M || lunfs sync $M 2>&1 | grep 'are lost'; }"
     within(120, lambda: it.machine.run(remove)[0] == 0, 1)
 
 

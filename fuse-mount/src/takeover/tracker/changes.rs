@@ -7,7 +7,7 @@ use std::sync::Arc;
 use fs_core::types::fast::HashMap;
 
 use super::authors;
-use super::subject::{ENTRY, LOST_CHANGES, LOST_LOCKS, LossSubject, PENDING, UNREPORTED, hash};
+use super::subject::{ENTRY, LOST_CHANGES, LOST_LOCKS, LossSubject, PENDING, REMOVED, UNREPORTED, hash};
 use crate::kernel::FuseNodeId;
 use crate::programs::{Author, ProgramId};
 use crate::takeover::UnsyncedState;
@@ -116,6 +116,13 @@ impl Changes {
                 let subject = LossSubject::new(&self.ledger, dir, ENTRY | PENDING, *entry.key(), &path);
                 entry.insert((subject, transaction));
             }
+        }
+    }
+
+    /// Records whether the latest pending change of an entry removes it.
+    pub(super) fn set_removed(&self, dir: FuseNodeId, name: &[u8], is_removed: bool) {
+        if let Some((subject, _)) = self.of.get(&dir).and_then(|recorded| recorded.entries.get(&hash(name))) {
+            subject.mark(REMOVED, is_removed);
         }
     }
 

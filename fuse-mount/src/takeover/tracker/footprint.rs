@@ -16,6 +16,8 @@ pub(super) struct RequestFootprint {
     pub(super) handles: [Option<u64>; 2],
     /// The entries that it changes, in the directories of `nodes`.
     pub(super) entries: [Option<Vec<u8>>; 2],
+    /// Whether it removes each of them.
+    pub(super) removes: [bool; 2],
 }
 
 impl RequestFootprint {
@@ -63,7 +65,11 @@ impl RequestFootprint {
             | FuseRequest::Unlink { name } => [Some(name.clone()), None],
             _ => [None, None],
         };
-        Self { nodes, changes, handles, entries }
+        let removes_first = match request {
+            FuseRequest::Rename { flags, .. } => *flags & libc::RENAME_EXCHANGE == 0,
+            _ => matches!(header.opcode, Opcode::UNLINK | Opcode::RMDIR),
+        };
+        Self { nodes, changes, handles, entries, removes: [removes_first, false] }
     }
 }
 

@@ -76,8 +76,8 @@ const CLEARED: u64 = 128;
 const LOST_LOCK: u64 = 256;
 /// Handle flag: it has tested a file lock, or has requested an exclusive one.
 const TESTED: u64 = 512;
-/// Handle flags of a directory: its [style](crate::takeover::OpenStyle).
-const PLAIN: u64 = 1024;
+/// Handle flags of a directory: its [style](crate::takeover::OpenStyle). Releases before 0.6.0 set neither.
+const LISTING: u64 = 1024;
 const KEEPER: u64 = 2048;
 
 /// Removes the tag of an alias. The result is the node ID by which the service knows the inode.
@@ -99,6 +99,8 @@ struct TrackedInode {
     changing: u32,
     /// The transaction that creates it.
     created_in: u64,
+    /// The directory in which this daemon has created it.
+    created_under: Option<FuseNodeId>,
     handles: Vec<u64>,
     revoked: usize,
 }
@@ -107,7 +109,17 @@ impl TrackedInode {
     fn new(record: LedgerRecord) -> Self {
         let adoption = None;
         let handles = Vec::new();
-        Self { record, inherited: 0, is_adopted: true, adoption, changing: 0, created_in: 0, handles, revoked: 0 }
+        Self {
+            record,
+            inherited: 0,
+            is_adopted: true,
+            adoption,
+            changing: 0,
+            created_in: 0,
+            created_under: None,
+            handles,
+            revoked: 0,
+        }
     }
 
     fn has(&self, flags: u64) -> bool {

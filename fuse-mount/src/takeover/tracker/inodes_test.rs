@@ -6,7 +6,7 @@ const SYNCED: UnsyncedState =
     UnsyncedState { transaction: 0, content: 0, has_data: false, durable: 9, syncs_begun: 0, syncs_done: 0 };
 const LOCK: AdvisoryLock =
     AdvisoryLock { owner: 5, start: 10, end: 19, kind: LockKind::Exclusive, pid: 1, flock: false };
-const CHECK: SyncCheck = SyncCheck::File { node: FILE.0, generation: 1, includes_path: true };
+const CHECK: SyncCheck = SyncCheck::File { node: FILE.0, generation: 1, includes_path: true, is_new: false };
 const READER: u64 = 8;
 const WRITER: u64 = 16;
 

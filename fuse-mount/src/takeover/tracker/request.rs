@@ -198,7 +198,7 @@ impl TrackedRequest {
             FuseRequest::Write(write) if inodes.has_lost() => _ = inodes.set_refused(write.handle, false),
             FuseRequest::Release { handle, .. } => self.released = Some(handle),
             FuseRequest::Fsync { handle, .. } => {
-                self.effect = LedgerEffect::Syncs { check: inodes.sync_check(id, handle, self.author.command), handle };
+                self.effect = LedgerEffect::Syncs { check: inodes.sync_check(id, handle, &self.author), handle };
             }
             FuseRequest::Syncfs => self.effect = LedgerEffect::Syncs { check: Some(SyncCheck::Volume), handle: 0 },
             FuseRequest::Flush { handle, owner } => {
@@ -397,7 +397,8 @@ impl TrackedRequest {
 
     /// Records the changes of a request that has succeeded, unless they are on the disk already.
     fn acknowledge(&self, inodes: &mut Inodes) {
-        for (id, entry) in self.footprint.changes.into_iter().zip(&self.footprint.entries) {
+        let entries = self.footprint.entries.iter().zip(self.footprint.removes);
+        for (id, (entry, is_removed)) in self.footprint.changes.into_iter().zip(entries) {
             // The source of a link keeps its content.
             let Some(id) = id.filter(|_| entry.is_some() || self.opcode != Opcode::LINK) else { continue };
             match entry {
@@ -420,7 +421,10 @@ impl TrackedRequest {
             }
             match entry.as_deref().or(changes_directory_itself.then_some(b"")) {
                 _ if transaction == 0 && !unsynced.has_data => {}
-                Some(name) => inodes.changes.acknowledge_entry(id, name, transaction, path),
+                Some(name) => {
+                    inodes.changes.acknowledge_entry(id, name, transaction, path);
+                    inodes.changes.set_removed(id, name, is_removed);
+                }
                 None => inodes.changes.acknowledge(id, transaction, path),
             }
         }
@@ -458,6 +462,7 @@ impl InterceptedRequest for TrackedRequest {
             if is_creation {
                 let transaction = self.tracker.service.unsynced(entry.node).transaction;
                 inodes.created(id, transaction, self.opcode == Opcode::TMPFILE);
+                inodes.note_parent(id, self.id());
                 self.tracker.changed.notify_one();
             } else if self.opcode == Opcode::LINK {
                 inodes.linked(id);

@@ -21,6 +21,8 @@ pub(super) const LOST_LOCKS: u64 = 8;
 pub(super) const ENFORCED: u64 = 16;
 /// A change of the entry was lost, so fsyncs fail. Older daemons discard such a subject.
 pub(super) const UNREPORTED: u64 = 32;
+/// The latest change of the entry has removed it.
+pub(super) const REMOVED: u64 = 64;
 
 #[derive(Debug, Clone, Copy)]
 pub(super) struct LossSubject(LedgerRecord);

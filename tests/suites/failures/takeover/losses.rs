@@ -200,8 +200,9 @@ fn every_sync_of_lost_content_fails_on_each_node_until_it_is_rewritten_or_cleare
     let pair = Pair::new("loss-syncs");
     let shell = |dir: &Path, script: &str| session(&format!(r#"cd "$1"; {script}"#), [dir]);
     let (node, peer) = (pair.node.dir(), pair.peer.dir());
-    shell(peer, "mkdir a b; for f in here there kept a/old cleared; do echo old >$f; done; sync . a b kept").ok();
-    shell(node, "for f in here there cleared b/new a/tmp; do echo new >$f; done; mv a/tmp a/old").ok();
+    shell(peer, "mkdir a b c c/gone; for f in here there kept a/old cleared; do echo old >$f; done; sync . a b kept")
+        .ok();
+    shell(node, "for f in here there cleared b/new a/tmp; do echo new >$f; done; mv a/tmp a/old; rmdir c/gone").ok();
     pair.node.crash();
     pair.loss(|loss| loss["is_refusing"] == false);
     let lunfs_sync = format!("{} sync .", need::lunfs().display());
@@ -217,6 +218,10 @@ fn every_sync_of_lost_content_fails_on_each_node_until_it_is_rewritten_or_cleare
         }
     };
     check(&["here", "there", "cleared", "a/old", "a", "b"], &["kept", "."]);
+    for dir in [node, peer] {
+        shell(dir, "echo >b/later$$; sync b/later$$ b || sync b/later$$ b").ok();
+        shell(dir, "sync kept b").status_is(&[1]);
+    }
     pair.restart();
     check(&["here", "there", "cleared", "a/old", "a", "b"], &["kept", "."]);
     shell(node, "echo again >here; echo again >a/tmp; mv a/tmp a/old").ok();
@@ -224,6 +229,31 @@ fn every_sync_of_lost_content_fails_on_each_node_until_it_is_rewritten_or_cleare
     check(&["cleared"], &["here", "there", "a/old", "a", "b"]);
     pair.lunfs("clear").ok();
     check(&[], &["cleared"]);
+    pair.end();
+}
+
+#[test]
+fn the_sync_of_a_lost_file_still_fails_after_its_node_has_unmounted() {
+    need::uncommitted_changes();
+    let mut pair = Pair::new("loss-unmounted");
+    let [lost, _] = ["lost", "kept"].map(|name| pair.file(name, "original"));
+    session(r#"echo new >"$1""#, [&lost]).ok();
+    pair.node.crash();
+    pair.loss(|loss| loss["is_refusing"] == false);
+    let check = |dir: &Path, status: i32| {
+        run("sync", [dir.join("lost")]).status_is(&[status]);
+        run(need::lunfs(), ["sync".as_ref(), dir.as_os_str()]).status_is(&[status]);
+        run("sync", [dir.join("kept")]).ok();
+    };
+    check(pair.peer.dir(), 1);
+    pair.node.umount();
+    check(pair.peer.dir(), 1);
+    pair.node = Detached::mount(pair.volume.image(), pair.scratch.path("again"), "node=node");
+    check(pair.node.dir(), 1);
+    pair.lunfs("clear").ok();
+    for dir in [pair.node.dir(), pair.peer.dir()] {
+        check(dir, 0);
+    }
     pair.end();
 }
 

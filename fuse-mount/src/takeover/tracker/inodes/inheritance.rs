@@ -9,7 +9,7 @@ use super::super::authors;
 use super::super::changes::Changes;
 use super::super::locks::RecordedLocks;
 use super::super::losses::Losses;
-use super::super::subject::{ENFORCED, ENTRY, LOST_CHANGES, LOST_LOCKS, hash};
+use super::super::subject::{ENFORCED, ENTRY, LOST_CHANGES, LOST_LOCKS, REMOVED, hash};
 use super::sync_errors::SyncErrors;
 use super::{
     AT_LOSS, FLAGS, GENERATION, HAS_LOSS, Handle, ID, Inodes, LOCKED, LOOKUPS, LOST_LOCK, MAPPER, NEW, STALE,
@@ -87,7 +87,7 @@ impl Inodes {
                 tracing::debug!(inode = untagged(id).0, path = %subject.path().escape_ascii(), "lost entry found");
                 self.losses.begin_refusal();
                 self.losses.add(untagged(id), subject.detail(), ENTRY | LOST_CHANGES | ENFORCED, &subject.path());
-                self.fail_syncs_of_entry(id, subject.detail(), &subject.path());
+                self.fail_syncs_of_entry(id, subject.detail(), &subject.path(), subject.has(REMOVED));
             } else {
                 self.lose_changes(id);
             }

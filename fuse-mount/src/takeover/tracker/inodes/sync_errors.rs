@@ -7,7 +7,7 @@
 //! | --- | --- | --- |
 //! | A change of a file | That file | A truncation to 0 |
 //! | A change of an entry | Its directory, and the file that the name still leads to | Another change of the entry |
-//! | The replacement of a directory or symlink | All, for a [`Syncer::Checker`]: any path may lead to an old file | The same |
+//! | The replacement of a directory or symlink | All, for a [`Syncer::Checker`], whose path may use it | The same |
 //!
 //! The exception is a [`Syncer::Writer`] that has *recovered* the file, because many databases stop at an error there.
 //! A program that was running at the loss of its changes has done so, because it was refused and restarted. Otherwise
@@ -18,9 +18,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use fs_core::attr::FileKind;
 use fs_core::types::fast::HashMap;
 
-use super::super::subject::{ENTRY, LossSubject, UNREPORTED, hash};
+use super::super::subject::{ENTRY, LossSubject, REMOVED, UNREPORTED, hash};
 use super::{AUTHOR_INFORMED, FLAGS, GENERATION, HAS_LOSS, Inodes, STALE, UNSYNCED, WRITABLE, untagged};
 use crate::kernel::FuseNodeId;
+use crate::programs::Author;
 use crate::takeover::ledger::{HeaderField, Ledger};
 use crate::takeover::{Rewrite, SyncCheck};
 
@@ -33,7 +34,8 @@ type EntryKey = (FuseNodeId, u64);
 /// The purpose of an fsync, as far as the daemon can tell.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Syncer {
-    /// The descriptor is writable, or is a directory's and the command changes files.
+    /// The descriptor is writable, or is a directory's and the command changes files. So is `sync NEW DIR` for
+    /// `DIR`: it commits a new entry, and must work in a spool in which another node has lost one.
     Writer,
     /// A command that changes files syncs a regular file that is open read-only.
     Reader,
@@ -64,6 +66,8 @@ pub(super) struct SyncErrors {
     /// The [commands](crate::programs::Author::command) that have requested a change, or opened a file for one. A PID
     /// would not do: PostgreSQL's checkpointer syncs the directories that its other processes have changed.
     writers: HashMap<u64, ()>,
+    /// For each checker by PID, the directory in which this daemon has created all files that the checker has synced.
+    committers: HashMap<u32, Option<FuseNodeId>>,
 }
 
 impl SyncErrors {
@@ -94,11 +98,11 @@ impl SyncErrors {
 impl Inodes {
     /// Records a lost change of the inode itself.
     pub(super) fn fail_syncs(&mut self, id: FuseNodeId) {
-        if self.is_directory(id) { self.fail_syncs_of_entry(id, hash(b""), b"") } else { self.mark_loss(id) }
+        if self.is_directory(id) { self.fail_syncs_of_entry(id, hash(b""), b"", false) } else { self.mark_loss(id) }
     }
 
     /// Records a lost change of an entry. `path` ends with its name.
-    pub(super) fn fail_syncs_of_entry(&mut self, dir: FuseNodeId, name_hash: u64, path: &[u8]) {
+    pub(super) fn fail_syncs_of_entry(&mut self, dir: FuseNodeId, name_hash: u64, path: &[u8], is_removed: bool) {
         self.mark_loss(dir);
         let key = (untagged(dir), name_hash);
         // The name of an entry that a crash has taken with its directory leads nowhere.
@@ -106,6 +110,9 @@ impl Inodes {
             let subject = LossSubject::new(&self.ledger, key.0, ENTRY | UNREPORTED, name_hash, path);
             self.sync_errors.entries.insert(key, (subject, None));
             self.sync_errors.unresolved.extend((name_hash != hash(b"")).then_some(key));
+        }
+        if let Some((subject, _)) = self.sync_errors.entries.get(&key) {
+            subject.mark(REMOVED, is_removed);
         }
     }
 
@@ -161,10 +168,13 @@ impl Inodes {
     /// Records the inode that a lost entry leads to. `Err`: that is unknown.
     pub(in super::super) fn resolve_entry(&mut self, key: EntryKey, found: Result<Option<(FuseNodeId, FileKind)>, ()>) {
         let errors = &mut self.sync_errors;
-        let (true, Some((_, target))) = (errors.unresolved.remove(&key), errors.entries.get_mut(&key)) else { return };
+        let (true, Some((subject, target))) = (errors.unresolved.remove(&key), errors.entries.get_mut(&key)) else {
+            return;
+        };
         *target = found.ok().flatten().map(|(node, _)| node);
         errors.targets.extend(target.map(|node| (node, key)));
-        if matches!(found, Err(()) | Ok(Some((_, FileKind::Directory | FileKind::Symlink)))) {
+        // No program expects a path through a name that it has removed.
+        if !subject.has(REMOVED) && matches!(found, Err(()) | Ok(Some((_, FileKind::Directory | FileKind::Symlink)))) {
             errors.diverting.insert(key);
         }
     }
@@ -207,28 +217,43 @@ impl Inodes {
         }
     }
 
-    fn syncer(&self, id: FuseNodeId, handle: u64, command: u64) -> Syncer {
-        let has_written = self.sync_errors.writers.contains_key(&command);
-        if self.handles.get(&handle).is_some_and(|it| it.has(WRITABLE)) || has_written && self.is_directory(id) {
-            Syncer::Writer
-        } else if has_written {
-            Syncer::Reader
-        } else {
-            Syncer::Checker
+    pub(in super::super) fn note_parent(&mut self, id: FuseNodeId, dir: FuseNodeId) {
+        self.inodes.entry(id).and_modify(|inode| inode.created_under = Some(dir));
+    }
+
+    fn syncer(&mut self, id: FuseNodeId, handle: u64, author: &Author) -> Syncer {
+        let is_directory = self.is_directory(id);
+        let has_written = self.sync_errors.writers.contains_key(&author.command);
+        if self.handles.get(&handle).is_some_and(|it| it.has(WRITABLE)) || has_written && is_directory {
+            return Syncer::Writer;
         }
+        if has_written {
+            return Syncer::Reader;
+        }
+        let committers = &mut self.sync_errors.committers;
+        if is_directory {
+            return if committers.remove(&author.pid) == Some(Some(id)) { Syncer::Writer } else { Syncer::Checker };
+        }
+        if committers.len() >= WRITERS_MAX {
+            committers.clear();
+        }
+        let parent = self.inodes.get(&id).and_then(|inode| inode.created_under);
+        committers.entry(author.pid).or_insert(parent).take_if(|dir| Some(*dir) != parent);
+        Syncer::Checker
     }
 
     /// The question that an fsync puts to every node. `None`: it is that of a writer, whose descriptor no failure of a
     /// peer has touched.
-    pub(in super::super) fn sync_check(&self, id: FuseNodeId, handle: u64, command: u64) -> Option<SyncCheck> {
-        let syncer = Some(self.syncer(id, handle, command)).filter(|it| *it != Syncer::Writer)?;
+    pub(in super::super) fn sync_check(&mut self, id: FuseNodeId, handle: u64, author: &Author) -> Option<SyncCheck> {
+        let syncer = Some(self.syncer(id, handle, author)).filter(|it| *it != Syncer::Writer)?;
         let generation = self.generation(id)?;
-        Some(SyncCheck::File { node: untagged(id).0, generation, includes_path: syncer == Syncer::Checker })
+        let is_new = !self.is_directory(id) && self.inodes.get(&id).is_some_and(|it| it.created_under.is_some());
+        Some(SyncCheck::File { node: untagged(id).0, generation, includes_path: syncer == Syncer::Checker, is_new })
     }
 
     /// Whether this node has lost content that `check` covers.
     pub(in super::super) fn fails_check(&self, check: SyncCheck) -> bool {
-        let SyncCheck::File { node, generation, includes_path } = check else {
+        let SyncCheck::File { node, generation, includes_path, .. } = check else {
             return self.ledger.get(HeaderField::SyncErrorPending) != 0;
         };
         let node = FuseNodeId(node);
