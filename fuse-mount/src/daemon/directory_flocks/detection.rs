@@ -21,6 +21,9 @@ const DESCRIPTORS_MAX: usize = 64;
 /// How often `/proc/locks` is read for the descriptions that have been open for longer than a few ticks.
 const POLL_EVERY: Duration = Duration::from_secs(2);
 
+/// `PROC_PID_INIT_INO` of the kernel.
+const INITIAL_PID_NAMESPACE: u64 = 0xEFFF_FFFC;
+
 /// A flock(2) lock that the kernel has granted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct KernelLock {
@@ -43,13 +46,13 @@ fn parse(text: &str, fs: FsId) -> Vec<KernelLock> {
     text.lines().filter_map(parse_line).collect()
 }
 
-/// The locked inodes among the descriptors of a process.
-fn locked_by(process: u32, fs: FsId) -> BTreeSet<u64> {
+/// The locks among the descriptors of a process, other than its standard streams.
+fn locked_by(process: u32, fs: FsId) -> Vec<KernelLock> {
     let mut descriptors: Vec<u32> = proc::numbers(process, "fdinfo").unwrap_or_default();
     descriptors.sort_unstable();
-    let highest = descriptors.into_iter().rev().take(DESCRIPTORS_MAX);
+    let highest = descriptors.into_iter().rev().take(DESCRIPTORS_MAX).take_while(|number| *number > 2);
     let texts = highest.filter_map(|number| proc::text(process, &format!("fdinfo/{number}")).ok());
-    texts.flat_map(|text| parse(&text, fs)).map(|lock| lock.inode).collect()
+    texts.flat_map(|text| parse(&text, fs)).map(|lock| KernelLock { pid: process, ..lock }).collect()
 }
 
 impl Table {
@@ -61,10 +64,20 @@ impl Table {
 
 impl DirectoryFlocks {
     /// The locks of all processes, including the keeper.
-    pub(super) async fn kernel_locks(&self) -> Vec<KernelLock> {
+    async fn kernel_locks(&self) -> Vec<KernelLock> {
         let fs = self.fs;
         let read = self.runtime.spawn_blocking(move || parse(&proc::system("locks").unwrap_or_default(), fs));
         read.await.unwrap_or_default()
+    }
+
+    /// The same, with those that `/proc/locks` omits in a container because the process that took them has exited.
+    pub(super) async fn all_locks(&self) -> Vec<KernelLock> {
+        let (fs, mut locks) = (self.fs, self.kernel_locks().await);
+        if proc::namespace("self", "pid").is_ok_and(|namespace| namespace != INITIAL_PID_NAMESPACE) {
+            let search = move || Vec::from_iter(proc::pids().into_iter().flatten().flat_map(|pid| locked_by(pid, fs)));
+            locks.extend(self.runtime.spawn_blocking(search).await.unwrap_or_default());
+        }
+        locks
     }
 
     /// Finds the processes of the new descriptions.
@@ -102,7 +115,7 @@ impl DirectoryFlocks {
                 due.map(|opener| (table.unguarded(&opener.tickets), opener.tickets.last().copied()))
             };
             let Some((suspects, newest)) = suspects.filter(|(keys, _)| !keys.is_empty()) else { continue };
-            let locked = locked_by(*process, self.fs);
+            let locked = BTreeSet::from_iter(locked_by(*process, self.fs).into_iter().map(|lock| lock.inode));
             for key in suspects.into_iter().filter(|key| locked.contains(&self.inode_of(*key))) {
                 self.on_detected(key).await;
             }
@@ -151,7 +164,7 @@ impl DirectoryFlocks {
     pub(super) async fn stop(&self, key: Key) {
         let Some(tracker) = self.tracker.upgrade() else { return };
         let inode = self.inode_of(key);
-        let locks = self.kernel_locks().await.into_iter();
+        let locks = self.all_locks().await.into_iter();
         let pids: Vec<u32> =
             locks.filter(|it| it.inode == inode && Some(it.pid) != self.keeper.pid()).map(|it| it.pid).collect();
         // The process that has taken a lock may have passed it on and exited.

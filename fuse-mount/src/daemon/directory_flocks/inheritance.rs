@@ -29,7 +29,7 @@ impl DirectoryFlocks {
         self.keeper.reconnect();
         // The mode of each inode's blocker, and of the strongest lock of a program.
         let (mut blockers, mut locked) = (BTreeMap::new(), BTreeMap::<u64, bool>::new());
-        for lock in self.kernel_locks().await {
+        for lock in self.all_locks().await {
             if Some(lock.pid) == self.keeper.pid() {
                 blockers.insert(lock.inode, if lock.is_exclusive { Blocker::Exclusive } else { Blocker::Shared });
             } else {

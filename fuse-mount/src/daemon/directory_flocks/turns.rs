@@ -42,7 +42,7 @@ impl DirectoryFlocks {
 
     /// Gets the turn or the blocker for a plain open. Returns whether the node had no turn for it.
     pub(super) async fn prepare_open(&self, ticket: u64) -> bool {
-        let (key, transition, arrived_at) = {
+        let (key, transition, arrived_at, thread) = {
             let table = &mut *self.table.lock();
             let Some(description) = table.descriptions.get(&ticket).filter(|it| it.is_plain) else { return false };
             let Some(directory) = table.directories.get_mut(&description.key) else { return false };
@@ -50,8 +50,12 @@ impl DirectoryFlocks {
                 directory.make_fresh(ticket);
                 return false;
             }
-            (description.key, Arc::clone(&directory.transition), description.opened_at)
+            (description.key, Arc::clone(&directory.transition), description.opened_at, description.thread)
         };
+        // The daemon's own calls take no lock, and an unmount may be waiting for them.
+        if crate::proxy::is_own(thread) {
+            return false;
+        }
         let _transition = transition.mutex.lock().await;
         // Opens that have queued here share one attempt.
         if self.with_directory(key, |it| it.attempted_at.is_none_or(|at| at < arrived_at)) == Some(true) {

@@ -48,8 +48,6 @@ impl Tracker {
     pub(super) fn begin_opendir(&self, id: FuseNodeId, style: OpenStyle, thread: u32) -> Option<DirectoryOpening> {
         let watch = Arc::clone(self.directory_watch.get().filter(|_| style != OpenStyle::Keeper)?);
         let generation = self.inodes.lock().generation(id)?;
-        let style =
-            if style == OpenStyle::Plain && self.host.processes.is_own(thread) { OpenStyle::Listing } else { style };
         let ticket = watch.begin_open(OpenDirectory { id, node: untagged(id), generation }, style, thread);
         Some(DirectoryOpening { watch, ticket, shows_listing: false, handle: std::sync::OnceLock::new() })
     }

@@ -119,6 +119,26 @@ fn a_second_holder_that_has_opened_the_directory_for_a_listing_cannot_write() {
 }
 
 #[test]
+fn a_thread_that_lists_directories_without_o_directory_stops_asking_for_their_locks() {
+    let pair = pair_with_directory("dirlock-walker");
+    let (mut holder, mut walker) = (Program::on(pair.peer.dir()), Program::on(pair.node.dir()));
+    holder.succeeds(&[&locking(PLAIN, "EX")]);
+    // Only an open that has asked the peer blocks the lock.
+    until("the open does not ask", WAIT_MAX, || {
+        walker.gets("['count']", &[&format!("os.listdir({PLAIN})")]);
+        walker.succeeds(&[CLOSE]);
+        let is_granted = walker.eval(&locking(PLAIN, "EX")) == "None";
+        if is_granted {
+            walker.gets("ENOLCK", &["write('dir/count', '1')"]);
+        }
+        walker.succeeds(&[CLOSE]);
+        is_granted
+    });
+    drop((holder, walker));
+    pair.end();
+}
+
+#[test]
 fn a_waiter_for_a_directory_waits_through_a_restart_and_a_crash_of_its_daemon() {
     let pair = pair_with_directory("dirlock-waiter");
     let mut holder = Program::on(pair.peer.dir());

@@ -1,13 +1,13 @@
 //! Records how directories were opened, which [flock(2) on them](crate::daemon::directory_flocks) depends on.
 
 use super::super::subject::LOST_LOCKS;
-use super::{FLAGS, ID, Inodes, KEEPER, LOST_LOCK, Opening, PLAIN, UNCONFIRMED, untagged};
+use super::{FLAGS, ID, Inodes, KEEPER, LISTING, LOST_LOCK, Opening, UNCONFIRMED, untagged};
 use crate::kernel::FuseNodeId;
 use crate::takeover::{InheritedDirectory, OpenDirectory, OpenStyle};
 
 impl Opening {
     pub(in super::super) fn set_style(self, style: OpenStyle) {
-        self.0.mark(FLAGS, PLAIN, style == OpenStyle::Plain);
+        self.0.mark(FLAGS, LISTING, style == OpenStyle::Listing);
         self.0.mark(FLAGS, KEEPER, style == OpenStyle::Keeper);
     }
 }
@@ -19,10 +19,10 @@ impl Inodes {
         let described = handles.filter_map(|handle| {
             let id = handle.node();
             let directory = OpenDirectory { id, node: untagged(id), generation: self.generation(id)? };
-            let style = match (handle.has(KEEPER), handle.has(PLAIN)) {
+            let style = match (handle.has(KEEPER), handle.has(LISTING)) {
                 (true, _) => OpenStyle::Keeper,
-                (_, true) => OpenStyle::Plain,
-                _ => OpenStyle::Listing,
+                (_, true) => OpenStyle::Listing,
+                _ => OpenStyle::Plain,
             };
             Some(InheritedDirectory { directory, handle: handle.record.get(ID), style })
         });
