@@ -55,7 +55,7 @@ pub(super) fn answer(
             Ok(Inquiry::Usage) => serde_json::to_vec(&usage.own(id.clone())),
             Ok(Inquiry::Paths { inodes }) => serde_json::to_vec(&paths(&fs, &inodes)),
             Ok(Inquiry::Losses { rewritten, check }) => {
-                serde_json::to_vec(&LossReply::of(id.clone(), tracker.upgrade().as_deref(), &rewritten, check))
+                serde_json::to_vec(&LossReply::of(tracker.upgrade().as_deref(), &rewritten, check))
             }
             Ok(Inquiry::Turn(request)) => {
                 serde_json::to_vec(&tracker.upgrade().and_then(|it| Some(it.directory_watch.get()?.answer(request))))

@@ -22,6 +22,7 @@ use crate::takeover::{PeerLosses, Rewrite, SyncCheck, Tracker};
 /// How often new peers are asked, and rewrites are sent.
 const POLL: Duration = Duration::from_millis(250);
 const RETRY_AFTER: Duration = Duration::from_millis(20);
+const WARN_AFTER: Duration = Duration::from_secs(5);
 /// A sync fails if a member has not told for this long whether it has a loss. A silent one is evicted much earlier.
 const ANSWER_MAX: Duration = Duration::from_secs(60);
 /// The rewrites that fit one inquiry. Further ones are dropped, so the syncs of their files keep failing.
@@ -31,18 +32,16 @@ const OLDER: [&str; 5] = ["0.1.", "0.2.", "0.3.", "0.4.", "0.5."];
 
 #[derive(Serialize, Deserialize)]
 pub(super) struct LossReply {
-    /// The incarnation that replies.
-    id: String,
     has_loss: bool,
     /// Whether the check fails. `None`: ask again.
     fails: Option<bool>,
 }
 
 impl LossReply {
-    pub(super) fn of(id: String, tracker: Option<&Tracker>, rewritten: &[Rewrite], check: Option<SyncCheck>) -> Self {
+    pub(super) fn of(tracker: Option<&Tracker>, rewritten: &[Rewrite], check: Option<SyncCheck>) -> Self {
         let tracker = tracker.filter(|tracker| tracker.may_fail_syncs());
         let fails = tracker.map_or(Some(false), |tracker| tracker.answer_check(rewritten, check));
-        Self { id, has_loss: tracker.is_some(), fails }
+        Self { has_loss: tracker.is_some(), fails }
     }
 }
 
@@ -98,6 +97,13 @@ impl Peers {
         ids
     }
 
+    /// The incarnations that an inquiry goes to, in the order of its replies. A daemon that resumes after an eviction
+    /// is a new incarnation.
+    fn asked(&self) -> Vec<String> {
+        let (_, present, own) = self.cluster.present();
+        present.into_iter().filter(|peer| Some(peer.node) != own).map(|peer| peer.node.to_string()).collect()
+    }
+
     async fn is_on_record(&self, check: SyncCheck) -> bool {
         let epoch = self.cluster.present().0.number;
         let answering = self.suspects();
@@ -116,12 +122,17 @@ impl Peers {
         let sending = self.sending.lock().await;
         let rewritten = std::mem::take(&mut *self.rewritten.lock());
         let _sending = (!rewritten.is_empty()).then_some(sending);
+        let asked = self.asked();
         let replies = ask::<LossReply>(&self.cluster, &Inquiry::Losses { rewritten, check }).await;
         let mut fails = false;
-        for reply in replies.into_iter().filter_map(|(_, reply)| reply).filter(|reply| reply.fails.is_some()) {
+        if asked != self.asked() {
+            return None;
+        }
+        for (id, (_, reply)) in asked.into_iter().zip(replies) {
+            let Some(reply) = reply.filter(|reply| reply.fails.is_some()) else { continue };
             fails |= reply.fails == Some(true);
-            if suspects.remove(&reply.id) && !reply.has_loss {
-                self.intact.lock().insert(reply.id);
+            if suspects.remove(&id) && !reply.has_loss {
+                self.intact.lock().insert(id);
             }
         }
         (fails || suspects.is_empty()).then_some(fails)
@@ -131,10 +142,14 @@ impl Peers {
 impl PeerLosses for Peers {
     fn fail(&self, check: SyncCheck) -> BoxFuture<'_, bool> {
         Box::pin(async move {
-            let began = Instant::now();
+            let (began, mut has_warned) = (Instant::now(), false);
             while began.elapsed() < ANSWER_MAX {
                 if let Some(fails) = self.ask(Some(check)).await {
                     return fails || self.is_on_record(check).await;
+                }
+                if began.elapsed() > WARN_AFTER && !std::mem::replace(&mut has_warned, true) {
+                    let nodes = Vec::from_iter(self.suspects()).join(", ");
+                    tracing::warn!(%nodes, "a sync waits for peers to tell whether they have lost changes");
                 }
                 self.clock.sleep(RETRY_AFTER).await;
             }
