@@ -13,7 +13,6 @@ const TURN: Class = Class(12);
 pub(crate) struct Turn {
     locks: Arc<FileLocks>,
     lock: LockId,
-    incarnation: dlm::NodeId,
     is_exclusive: bool,
 }
 
@@ -29,13 +28,8 @@ impl Turn {
         self.is_exclusive
     }
 
-    /// False once the node has resumed after an eviction.
-    pub(crate) fn is_valid(&self) -> bool {
-        self.locks.incarnation() == Some(self.incarnation)
-    }
-
     pub(crate) fn share(&mut self) {
-        if std::mem::take(&mut self.is_exclusive) && self.is_valid() {
+        if std::mem::take(&mut self.is_exclusive) {
             let (lock, mode, manner) = (self.lock, Mode::ProtectedRead, RequestFlags::default());
             self.locks.member.lock(Input::Convert { lock, mode, manner, value: None }).ok();
         }
@@ -44,17 +38,11 @@ impl Turn {
 
 impl Drop for Turn {
     fn drop(&mut self) {
-        if self.is_valid() {
-            self.locks.unlock(self.lock);
-        }
+        self.locks.unlock(self.lock);
     }
 }
 
 impl FileLocks {
-    fn incarnation(&self) -> Option<dlm::NodeId> {
-        self.member.inspect(|node| node.locks().map(|locks| locks.me()))
-    }
-
     /// Takes a directory's turn unless a peer has a conflicting one. Waits while a peer restarts. May be dropped.
     pub(crate) async fn try_turn(
         self: &Arc<Self>,
@@ -63,7 +51,6 @@ impl FileLocks {
         is_exclusive: bool,
     ) -> Option<Turn> {
         let _permit = self.grace.permit().await;
-        let incarnation = self.incarnation()?;
         let name = ResourceName { class: TURN, number: node.0, generation };
         let mode = if is_exclusive { Mode::Exclusive } else { Mode::ProtectedRead };
         let guard = tokio::select! {
@@ -73,6 +60,6 @@ impl FileLocks {
         };
         self.wait_for_lease().await.ok()?;
         self.witness.record_use(node, Turn::as_use(is_exclusive));
-        Some(Turn { locks: Arc::clone(self), lock: guard.keep(), incarnation, is_exclusive })
+        Some(Turn { locks: Arc::clone(self), lock: guard.keep(), is_exclusive })
     }
 }

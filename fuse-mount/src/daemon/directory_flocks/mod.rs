@@ -111,9 +111,7 @@ impl DirectoryFlocks {
         let mut next_search = Instant::now();
         while self.is_serving() {
             self.clock.sleep(TICK).await;
-            for key in self.with_table(Table::sweep) {
-                self.tend(key);
-            }
+            self.with_table(Table::sweep);
             self.search_all(&mut next_search).await;
         }
     }

@@ -117,7 +117,7 @@ impl Directory {
 
     /// Whether programs can lock in any mode.
     pub(super) fn is_free(&self) -> bool {
-        !self.may_be_blocked && self.turn.as_ref().is_some_and(|turn| turn.is_exclusive() && turn.is_valid())
+        !self.may_be_blocked && self.turn.as_ref().is_some_and(Turn::is_exclusive)
     }
 
     /// Whether no program can get a lock that conflicts with a peer's.
@@ -227,16 +227,13 @@ impl Table {
         None
     }
 
-    /// Releases the turns that have not been used for long. Returns the open directories whose turn an eviction has
-    /// ended.
-    pub(super) fn sweep(&mut self) -> Vec<Key> {
+    /// Releases the turns that have not been used for long.
+    pub(super) fn sweep(&mut self) {
         let now = Instant::now();
         if self.listers_since.is_none_or(|since| now > since + LISTERS_VALID) {
             (self.listers, self.listers_since) = (HashMap::default(), Some(now));
         }
         let is_full = self.directories.len() > CACHED_MAX;
         self.directories.retain(|_, it| !it.is_unused() || !is_full && now < it.used_at + CACHED_FOR);
-        let open = self.directories.iter_mut().filter(|(_, it)| it.open > 0);
-        open.filter_map(|(key, it)| it.turn.take_if(|turn| !turn.is_valid()).map(|_| *key)).collect()
     }
 }

@@ -70,7 +70,6 @@ impl DirectoryFlocks {
     pub(super) async fn acquire(&self, key: Key, retry_after: Duration, is_locked: bool) {
         let state = self.with_directory(key, |it| {
             it.attempted_at = Some(Instant::now());
-            it.turn.take_if(|turn| !turn.is_valid());
             (it.turn.as_ref().map(Turn::is_exclusive), it.stopped.is_some(), it.wanted_until)
         });
         let Some((held, is_stopped, wanted_until)) = state else { return };
