@@ -57,8 +57,6 @@ fn a_condition_waits_for_a_blocked_volume_and_doctor_lists_its_unit() {
         printf '%s\n' [Unit] "ConditionPathExists=|!$0/table" "ConditionPathIsDirectory=|!$0" [Service] Type=oneshot \
             'ExecStart=/bin/touch /run/set-up' >/run/systemd/system/setup.service"#;
     bash(0, prepare).ok();
-    let findings = cluster.run(0, &["lunfs", "doctor", &dir]).stdout;
-    assert!(findings.contains(&format!("setup.service: ConditionPathExists=|!{dir}/table")), "{findings}");
 
     let image = cluster.network().volume().image().to_owned();
     let (peer, away) = (cluster.daemon(1), cluster.path("away.img"));
@@ -83,6 +81,9 @@ fn a_condition_waits_for_a_blocked_volume_and_doctor_lists_its_unit() {
     std::fs::rename(&image, &away).unwrap();
     signal(daemon, Signal::KILL);
     start_while_blocked(&|| std::fs::rename(&away, &image).unwrap());
+
+    let findings = cluster.run(0, &["lunfs", "doctor", &dir]).stdout;
+    assert!(findings.contains(&format!("setup.service: ConditionPathExists=|!{dir}/table")), "{findings}");
     cluster.end();
 }
 
