@@ -7,7 +7,7 @@ use cluster::engine::stall::StallInput;
 use cluster::id::Span;
 
 use crate::script::stalls::{self, is_victim};
-use crate::script::{Script, config, member, recoverer_of};
+use crate::script::{Script, WriteKind, WriteOutcome, config, member, recoverer_of};
 
 fn pair(fences: Fences) -> Script {
     let mut script = stalls::cluster(2, |number| config(number, fences));
@@ -88,6 +88,28 @@ fn the_agent_runs_only_if_a_successor_does_not_confirm_the_exit_of_the_daemon() 
         }
         script.run_until("a takeover", |script| runs_agent(script) || recoverer_of(script, old).is_some());
         assert_eq!(runs_agent(&script), !confirms, "after {delay_ms} ms");
+    }
+}
+
+#[test]
+fn the_agent_spares_a_rebooted_machine_whose_first_heartbeat_is_slow() {
+    for (boot_ms, heartbeat_ms) in (0..4000).step_by(250).flat_map(|ms| [(ms, 0), (ms, 600), (ms, 1500)]) {
+        let mut script = pair(Fences::AGENT);
+        let old = member(&script, 1);
+        script.nodes[1].is_stopped = true;
+        script.run(boot_ms);
+        let successor = start(&mut script, 1, 100, Fences::AGENT);
+        script.set_write_policy(successor, |kind, _| match kind {
+            WriteKind::Heartbeat => WriteOutcome::Hangs,
+            _ => WriteOutcome::Succeeds,
+        });
+        script.run_until("it is admitted", |script| !script.nodes[successor].hanging.is_empty());
+        script.run(heartbeat_ms);
+        script.set_write_policy(successor, |_, _| WriteOutcome::Succeeds);
+        script.complete_writes(successor, Ok(()));
+        let runs_agent = |script: &Script| fence_requests(script, FenceMethodKind::Agent) > 0;
+        script.run_until("a takeover", |script| runs_agent(script) || recoverer_of(script, old).is_some());
+        assert!(!runs_agent(&script), "boot after {boot_ms} ms, heartbeat in {heartbeat_ms} ms");
     }
 }
 

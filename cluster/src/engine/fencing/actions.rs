@@ -152,13 +152,17 @@ impl Engine {
     }
 
     /// Whether the victim's machine may have reported that its writes have stopped, or is likely to do so soon: the
-    /// victim has only just ended its heartbeats, or a successor runs there. A fence agent is not run meanwhile.
+    /// victim has only just ended its heartbeats, or a successor runs there, perhaps after a reboot. A fence agent is
+    /// not run meanwhile.
     fn may_confirm_itself(&self, victim: NodeId, peer: &NodeDescriptor, waited: Span) -> bool {
         let dead_after = self.dead_after_of(victim).unwrap_or(self.epoch.lease.into()).span();
         // A successor that has just been admitted has withdrawn its join request, and has no heartbeats yet.
-        let members = self.epoch.members.iter().filter_map(|it| self.view.descriptor(it.nonce));
+        let members = || self.epoch.members.iter().filter_map(|it| self.view.descriptor(it.nonce));
+        // Once a node of the other boot is live, `reboot_effective_at` tells a reboot from a twin.
+        let is_live = |node: &NodeDescriptor| self.live_descriptors().any(|it| it.host.same_boot(&node.host));
         let is_running = self.view.unchanged_for(victim.slot) < dead_after
-            || self.live_descriptors().chain(members).any(|it| it.host.same_boot(&peer.host));
+            || self.live_descriptors().chain(members()).any(|it| it.host.same_boot(&peer.host))
+            || members().any(|it| peer.host.rebooted(&it.host) && !is_live(it));
         self.view.read_began < self.epoch_since || is_running && waited < self.times().single_evidence().max(dead_after)
     }
 
