@@ -23,4 +23,4 @@ pub mod tree;
 mod write;
 
 pub use share::make_shareable;
-pub use write::{Progress, Report, Stage, format};
+pub use write::{Progress, Report, Stage, discard_all, format};

@@ -1,9 +1,11 @@
 //! Writes the volume that a plan describes to a device.
 
 use std::pin::Pin;
+use std::time::Duration;
 
 use block::device::{BlockDevice, DeviceError, Durability, IoBuf};
 use block::probe::TAIL_BYTES;
+use cluster::times::Lease;
 use fs_core::addr::BlockAddr;
 use fs_core::format::log::{self, NewHeader, StatfsDelta};
 use fs_core::format::marker::{self, RawMarker};
@@ -23,6 +25,8 @@ use crate::tree::{Node, Tree};
 
 /// The size of each discard request, in bytes. It is limited so that progress can be reported.
 const DISCARD_BYTES: u64 = 4 << 30;
+/// How long a failed request may still reach the disk.
+const DRAIN: Duration = Duration::from_micros(Lease::DEFAULT.times().drain().0);
 /// Zeroes are written in pieces of this size, in bytes.
 const ZERO_BYTES: u64 = 1 << 20;
 /// Largest sector of a device, in bytes.
@@ -138,7 +142,12 @@ async fn wipe(device: &dyn BlockDevice, first: u64, end: u64) -> Result<(), Devi
     device.flush().await
 }
 
-async fn discard_all(
+/// Discards the first `size_bytes` of `device`. The caller may write there even after an error, so the error blocks
+/// the thread until the device can no longer execute the request.
+///
+/// # Errors
+/// The device has failed or refused a request.
+pub async fn discard_all(
     device: &dyn BlockDevice,
     size_bytes: u64,
     progress: &(dyn Fn(Progress) + Sync),
@@ -147,7 +156,8 @@ async fn discard_all(
     while offset < size_bytes {
         let len = DISCARD_BYTES.min(size_bytes - offset);
         let sector = u64::from(device.geometry().logical_sector_bytes);
-        device.discard(offset, len - len % sector).await?;
+        let discarded = device.discard(offset, len - len % sector).await;
+        discarded.inspect_err(|_| std::thread::sleep(DRAIN))?;
         offset += len;
         progress(Progress { stage: Stage::Discard, done_bytes: offset, total_bytes: size_bytes });
     }
@@ -385,5 +395,27 @@ impl Writer<'_> {
             }
         })
         .await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+    use std::time::Instant;
+
+    use block::device::Operation;
+    use block::faulty::FaultyDevice;
+    use block::mem::MemDevice;
+    use futures_util::FutureExt;
+
+    use super::*;
+
+    #[test]
+    fn a_failed_discard_ends_only_after_the_drain() {
+        let device = FaultyDevice::new(Arc::new(MemDevice::new(1 << 20)));
+        device.fail_nth(Operation::Discard, 0);
+        let began = Instant::now();
+        discard_all(&device, 1 << 20, &|_| ()).now_or_never().unwrap().unwrap_err();
+        assert!(began.elapsed() >= DRAIN);
     }
 }

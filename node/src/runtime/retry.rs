@@ -5,7 +5,8 @@
 //!
 //! Invariants
 //! * Every attempt passes the lease gate.
-//! * A failed write can reach the disk for `drain`, so its request does not end successfully before then.
+//! * A failed write can reach the disk for `drain`, so its request does not end successfully before then. A failed
+//!   discard does not end at all before then.
 //! * After a failure, no read, write or flush begins before a restore has succeeded.
 //! * A restore never changes what the device returns, except in the range of a write that has not ended. If the device
 //!   has other content, a reader may have seen it, and the restore fails.
@@ -377,12 +378,20 @@ impl BlockDevice for RetryingDevice {
         Box::pin(self.0.flush())
     }
 
-    /// Not retried: no guarantee depends on a discard.
+    /// Not retried: no guarantee depends on a discard. The caller reuses the blocks even after an error, so the error
+    /// is delayed until the device can no longer execute the request.
     fn discard(&self, offset_bytes: u64, len_bytes: u64) -> IoFuture<'_, ()> {
         Box::pin(async move {
-            let _changing = self.0.changes.read().await;
-            self.0.unflushed.lock().remove(&range(offset_bytes, len_bytes));
-            self.0.device.discard(offset_bytes, len_bytes).await
+            let range = range(offset_bytes, len_bytes);
+            let changing = self.0.changes.read().await;
+            self.0.unflushed.lock().remove(&range);
+            let discarded = self.0.device.discard(offset_bytes, len_bytes).await;
+            if discarded.as_ref().is_err_and(is_transient) {
+                self.0.note_failure(&range);
+                drop(changing);
+                self.0.clock.sleep(self.0.gate.limits().0).await;
+            }
+            discarded
         })
     }
 }
@@ -429,6 +438,18 @@ mod tests {
         write(&device, 1, 2).await.unwrap();
         assert!(began.elapsed() + Duration::from_millis(1) >= DRAIN);
         assert_eq!(disk.read(4096, IoBuf::zeroed(4096)).await.unwrap()[0], 2);
+    }
+
+    #[tokio::test]
+    async fn a_failed_discard_ends_only_after_the_drain_and_the_cache_is_verified() {
+        let (disk, faulty, device) = devices();
+        write(&device, 1, 1).await.unwrap();
+        write(&*disk, 1, 0).await.unwrap();
+        faulty.fail_nth(Operation::Discard, 0);
+        let began = Instant::now();
+        device.discard(2 * 4096, 4096).await.unwrap_err();
+        assert!(began.elapsed() + Duration::from_millis(1) >= DRAIN);
+        assert!(one_line(&device.flush().await.unwrap_err()).contains("has lost a write"));
     }
 
     #[tokio::test]

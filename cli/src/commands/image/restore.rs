@@ -107,7 +107,7 @@ impl Restore {
         block::private::restrict_image(&self.device)?;
         let len = header.size_bytes - header.size_bytes % u64::from(geometry.logical_sector_bytes.max(1));
         // Only file content depends on this, and a device may refuse it.
-        let _ = device.discard(0, len).await;
+        let _ = mkfs::discard_all(&**device, len, &|_| ()).await;
         let zeroes = IoBuf::zeroed(usize::try_from(len.min(WIPE_BYTES))?);
         device.write(0, zeroes, Durability::Durable).await.with_context(|| format!("{name}: cannot clear it"))?;
         Ok(())
