@@ -189,6 +189,23 @@ fn an_agent_that_passes_its_probe_and_fails_to_fence_is_reported_until_it_is_set
     machines.unmount(0);
 }
 
+#[test]
+fn an_agent_is_not_run_for_a_name_that_two_machines_have() {
+    let _watchdog = Watchdog::minutes("two machines with one name", 5);
+    let machines = Machines::new("fence-same-name", 3);
+    let (_, agent) = install_agent(&machines.scratch);
+    let _survivors = [0, 1].map(|node| machines.mount_in_foreground(node, "lease=1"));
+    let mut victim = machines.mount_in_foreground(2, "lease=1,node=node1");
+    (0..3).for_each(|node| drop(machines.fence(node, "set", &[&agent]).ok()));
+    machines.wait_for_coverage(0, 3, "fence agent");
+    victim.kill();
+    until("node0 has tried to fence", WAIT_MAX, || {
+        let status = machines.status(0);
+        assert!(!calls(&machines.scratch).contains("off"), "the agent has powered off the surviving node1");
+        status.contains("BLOCKED") && status.contains("on another machine has the same name")
+    });
+}
+
 /// Starting a saved guest would resume its writes.
 #[test]
 fn a_new_daemon_joins_and_keeps_its_power_although_its_agent_hangs_or_is_misconfigured() {

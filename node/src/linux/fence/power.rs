@@ -17,7 +17,7 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use cluster::area::descriptor::Fences;
+use cluster::area::descriptor::{Fences, HostProcess};
 use cluster::engine::status::MembershipRole;
 use cluster::fence::agent::CheckedAgents;
 use cluster::fence::{FenceError, Target};
@@ -150,12 +150,28 @@ impl FencingMember {
         peers.iter().map(|peer| peer.person.host.boot).collect()
     }
 
+    /// A node that has the name of `target` and runs on another machine. The agent selects a machine by that name alone,
+    /// so its success would not show that `target` has stopped.
+    fn same_name_elsewhere(&self, target: &Target) -> Option<NodeId> {
+        let host = &target.person.host;
+        let is_elsewhere = |other: &HostProcess| other.boot != host.boot && !other.rebooted(host);
+        let mut peers = self.inspect(|node| node.membership().peer_statuses(now())).into_iter();
+        peers.find(|peer| peer.person.name == target.person.name && is_elsewhere(&peer.person.host)).map(|it| it.node)
+    }
+
     /// Powers off the machine of `target`, and verifies that it is off. If it was on, a task powers it on again later.
     pub(super) async fn power_off(&self, target: Target) -> Result<(), FenceError> {
         if target.person.name == self.fencer.name {
             return Err(unusable(AGENT, "the node has the name of this node, so the agent would power off this host"));
         }
         let agent = self.fencer.agent().ok_or_else(|| unusable(AGENT, "none is configured"))?;
+        if let Some(other) = self.same_name_elsewhere(&target) {
+            let reason = format!(
+                "node {other} on another machine has the same name, so the agent could power off the wrong one; change \
+                 a host name, or mount with -o node=NAME"
+            );
+            return Err(unusable(AGENT, &reason));
+        }
         let turn = lock(target.person.host.boot, "agent", AGENT_WAIT_MAX).await;
         let member = self.clone();
         let done = tokio::task::spawn_blocking(move || member.run_agent(&agent, &target, turn.as_ref())).await;
