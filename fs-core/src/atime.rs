@@ -21,6 +21,15 @@ impl AccessTimes {
     }
 }
 
+/// Whether a read counts as an access.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Atime {
+    /// The mount's policy decides.
+    Update,
+    /// `O_NOATIME`.
+    Keep,
+}
+
 /// The [`AccessTimes`] in effect, which can be changed while operations read them.
 #[derive(Debug)]
 pub struct Current {

@@ -3,6 +3,7 @@
 use futures_util::future::BoxFuture;
 
 use super::{Fs, OpFuture, ReadData};
+use crate::atime::Atime;
 use crate::atime::AtimePolicy;
 use crate::glock::service::Name;
 use crate::ops;
@@ -58,8 +59,20 @@ impl Fs {
     /// As [`Fs::read`], for another kind of reader.
     #[doc(hidden)]
     pub fn read_as(&self, ino: InodeNo, offset: u64, len: u32, kind: ReadKind) -> OpFuture<'_, ReadData> {
+        self.read_with(ino, offset, len, kind, Atime::Update)
+    }
+
+    /// As [`Fs::read_as`], for a reader that may keep the access time.
+    pub fn read_with(
+        &self,
+        ino: InodeNo,
+        offset: u64,
+        len: u32,
+        kind: ReadKind,
+        atime: Atime,
+    ) -> OpFuture<'_, ReadData> {
         boxed(move || async move {
-            let data = ops::data::read_as(&self.volume, ino, offset, len, kind).await;
+            let data = ops::data::read_as(&self.volume, ino, offset, len, kind, atime).await;
             self.checked(data).await
         })
     }

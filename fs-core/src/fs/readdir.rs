@@ -1,6 +1,7 @@
 //! Provides the operations that list a directory.
 
 use super::{Fs, OpFuture};
+use crate::atime::Atime;
 use crate::error::FsError;
 use crate::types::fast::boxed;
 use crate::types::{Attr, DirEntry, InodeNo};
@@ -24,10 +25,24 @@ impl Fs {
         after: u64,
         emit: &'a mut (dyn FnMut(&DirEntry) -> bool + Send),
     ) -> OpFuture<'a, ()> {
+        self.readdir_with(ino, after, Atime::Update, emit)
+    }
+
+    /// As [`Fs::readdir`], for a reader that may keep the access time.
+    ///
+    /// # Errors
+    /// As [`Fs::readdir`].
+    pub fn readdir_with<'a>(
+        &'a self,
+        ino: InodeNo,
+        after: u64,
+        atime: Atime,
+        emit: &'a mut (dyn FnMut(&DirEntry) -> bool + Send),
+    ) -> OpFuture<'a, ()> {
         boxed(move || async move {
             self.check_not_scratch(ino)?;
             let listed = match self.ship_readdir(ino, after, &mut |entry, _| emit(entry)).await {
-                Ok(Some(after)) => ops::readdir::readdir(&self.volume, ino, after, emit).await,
+                Ok(Some(after)) => ops::readdir::readdir(&self.volume, ino, after, atime, emit).await,
                 shipped => shipped.map(drop),
             };
             self.checked(listed).await
@@ -70,6 +85,7 @@ impl Fs {
         &'a self,
         ino: InodeNo,
         after: u64,
+        atime: Atime,
         emit: &'a mut (dyn FnMut(&DirEntry, &Attr, bool) -> bool + Send),
     ) -> OpFuture<'a, ()> {
         boxed(move || async move {
@@ -82,7 +98,7 @@ impl Fs {
                 is_taken
             };
             let listed = match self.ship_readdir(ino, after, &mut |entry, dir| emit(entry, dir, false)).await {
-                Ok(Some(after)) => ops::readdir::readdirplus_or_names(&self.volume, ino, after, &mut emit).await,
+                Ok(Some(after)) => ops::readdir::readdirplus_or_names(&self.volume, ino, after, atime, &mut emit).await,
                 shipped => shipped.map(drop),
             };
             self.checked_listing(listed, has_emitted).await

@@ -1,6 +1,6 @@
 //! Implements read, write and seek on regular files, and the update of access times.
 
-use crate::atime::AtimePolicy;
+use crate::atime::{Atime, AtimePolicy};
 use crate::blocks::Edit;
 use crate::error::FsError;
 use crate::format::dinode::{Dinode, flags};
@@ -36,7 +36,7 @@ pub(super) fn check_regular(dinode: &Dinode) -> Result<(), FsError> {
 /// # Errors
 /// `IsDirectory`, `Invalid`; read errors.
 pub async fn read(volume: &Volume, ino: InodeNo, offset: u64, len: u32) -> Result<ReadData, FsError> {
-    read_as(volume, ino, offset, len, ReadKind::Uncached).await
+    read_as(volume, ino, offset, len, ReadKind::Uncached, Atime::Update).await
 }
 
 /// The kind of cache between a read and the program.
@@ -58,6 +58,7 @@ pub(crate) async fn read_as(
     offset: u64,
     len: u32,
     kind: ReadKind,
+    atime: Atime,
 ) -> Result<ReadData, FsError> {
     let _wait = volume.glocks.begin_wait(Name::inode(ino));
     if kind == ReadKind::Direct
@@ -79,7 +80,9 @@ pub(crate) async fn read_as(
     let data = content::read(volume, &dinode, offset, len).await?;
     volume.disk.meter.file_read(data.len());
     drop(guard);
-    accessed(volume, &dinode).await?;
+    if atime == Atime::Update {
+        accessed(volume, &dinode).await?;
+    }
     Ok(data)
 }
 

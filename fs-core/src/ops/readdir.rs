@@ -1,5 +1,6 @@
 //! Implements readdir and readdirplus.
 
+use crate::atime::Atime;
 use crate::error::{CorruptKind, FsError};
 use crate::format::dinode::Dinode;
 use crate::glock::service::{Mode, Name};
@@ -19,6 +20,7 @@ pub async fn readdir(
     volume: &Volume,
     ino: InodeNo,
     mut after: u64,
+    atime: Atime,
     emit: &mut (dyn FnMut(&DirEntry) -> bool + Send),
 ) -> Result<(), FsError> {
     let (mut guard, dir) = volume.lock_inode(ino, Mode::Shared).await?;
@@ -37,7 +39,7 @@ pub async fn readdir(
         }
     }
     drop(guard);
-    accessed(volume, &dir).await
+    if atime == Atime::Update { accessed(volume, &dir).await } else { Ok(()) }
 }
 
 /// Emits each entry with its attributes. While a peer changes the directory, that takes a lookup for each.
@@ -59,7 +61,7 @@ pub async fn readdirplus(
             names.push(entry.clone());
             names.len() < BATCH
         };
-        readdirplus_or_names(volume, ino, after, &mut emit_or_defer).await?;
+        readdirplus_or_names(volume, ino, after, Atime::Update, &mut emit_or_defer).await?;
         let Some(last) = names.last() else { return Ok(()) };
         after = last.cookie;
         for entry in names {
@@ -81,6 +83,7 @@ pub(crate) async fn readdirplus_or_names(
     volume: &Volume,
     ino: InodeNo,
     mut after: u64,
+    atime: Atime,
     emit: &mut (dyn FnMut(&DirEntry, &Attr, bool) -> bool + Send),
 ) -> Result<(), FsError> {
     let is_first_request = after == 0;
@@ -134,7 +137,7 @@ pub(crate) async fn readdirplus_or_names(
             break dir;
         }
     };
-    accessed(volume, &dir).await
+    if atime == Atime::Update { accessed(volume, &dir).await } else { Ok(()) }
 }
 
 async fn attr_of(volume: &Volume, dir: &Dinode, entry: &DirEntry) -> Result<Attr, FsError> {

@@ -4,7 +4,7 @@ use fs_core::attr::{Attr, DirEntry};
 use fs_core::error::FsError;
 
 use super::{Handlers, to_errno};
-use crate::kernel::{Entry, Errno, FuseNodeId};
+use crate::kernel::{Entry, Errno, FuseNodeId, requester};
 
 #[allow(clippy::missing_errors_doc)] // Each returns the errno of the failed operation.
 impl Handlers {
@@ -21,7 +21,7 @@ impl Handlers {
             has_entries |= is_added;
             is_added
         };
-        match self.fs.readdir(self.inode(node)?, after, &mut note).await {
+        match self.fs.readdir_with(self.inode(node)?, after, requester::atime(), &mut note).await {
             // Return the entries so far; the next request meets the error again. After a withdrawal or eviction, even
             // those entries are unreliable.
             Err(error) if has_entries && !matches!(error, FsError::Withdrawn) => {
@@ -54,7 +54,7 @@ impl Handlers {
             }
             fits
         };
-        match self.fs.readdirplus_or_names(ino, after, &mut gather).await {
+        match self.fs.readdirplus_or_names(ino, after, requester::atime(), &mut gather).await {
             // An unreadable dinode must not hide the other entries.
             Err(error) if error.is_unreadable() => return self.readdir_without_attributes(node, after, add).await,
             listed => listed.map_err(to_errno)?,

@@ -3,6 +3,7 @@
 
 use std::cell::RefCell;
 
+use fs_core::atime::Atime;
 use fs_core::attr::Caller;
 use support::proc::Status;
 
@@ -80,6 +81,11 @@ pub(crate) fn keep_until_reply(guard: Box<dyn Send>) {
 /// The intent of the running request. Only the native transport provides it.
 pub(crate) fn intent() -> Intent {
     REQUESTER.try_with(|(_, intent, _)| *intent).unwrap_or_default()
+}
+
+/// Whether the running request, a read of a file or directory, counts as an access.
+pub(crate) fn atime() -> Atime {
+    if intent().keeps_atime { Atime::Keep } else { Atime::Update }
 }
 
 /// The thread that waits for the running request; 0 for the kernel itself, or for a thread outside the daemon's PID

@@ -237,6 +237,43 @@ fn atime_follows_the_mount_options() {
     }
 }
 
+/// Reads a file in each access mode and lists a directory, with the open flag `argv[2]`, and prints whether each
+/// atime moved. The directory is large enough for both READDIRPLUS and READDIR.
+const READ_WITH_FLAG: &str = r#"
+import mmap, os, sys, tempfile
+os.chdir(tempfile.mkdtemp(dir=sys.argv[1]))
+def report(name, flags, read):
+    os.utime(name, (1, 1))
+    fd = os.open(name, flags | getattr(os, sys.argv[2]))
+    assert read(fd)
+    os.fsync(fd)
+    os.chmod(fd, 0o700)
+    print("kept" if os.fstat(fd).st_atime == 1 else "moved", end=" ")
+for number, flags in enumerate([os.O_RDONLY, os.O_RDWR, os.O_RDONLY | os.O_DIRECT]):
+    with open(f"f{number}", "wb") as file:
+        file.truncate(8192)
+    report(f"f{number}", flags, lambda fd: os.readv(fd, [mmap.mmap(-1, 8192)]))
+for number in range(300):
+    os.mknod(f"{number:0200}")
+report(".", os.O_RDONLY | os.O_DIRECTORY, os.listdir)
+"#;
+
+#[test]
+fn reads_with_o_noatime_keep_the_atime() {
+    needs();
+    let _watchdog = Watchdog::minutes("reads_with_o_noatime_keep_the_atime", 5);
+    let scratch = Scratch::new("o-noatime");
+    let volume = Volume::make(scratch.path("volume.img"), "256M", &["-j", "1", "-J", "8M"]);
+    let dir = scratch.path("mnt");
+    for options in ["rw", "single"] {
+        let mount = Mount::new(&volume, &dir, options);
+        let read = |flag| run("python3", ["-c", READ_WITH_FLAG, dir.to_str().unwrap(), flag]).ok().stdout;
+        assert_eq!(read("O_CLOEXEC"), "moved moved moved moved ", "{options}");
+        assert_eq!(read("O_NOATIME"), "kept kept kept kept ", "{options}");
+        mount.umount();
+    }
+}
+
 #[test]
 fn fsynced_data_survives_a_kill_with_data_writeback() {
     needs();

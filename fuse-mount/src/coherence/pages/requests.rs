@@ -67,7 +67,8 @@ impl Coherence {
     /// Serves READ.
     pub(crate) async fn read(&self, ino: InodeNo, offset: u64, len: u32, reader: Reader) -> Result<ReadData, Errno> {
         let Some(cache) = self.shared() else {
-            return self.fs.read_as(ino, offset, len, unless_direct(ReadKind::Cached)).await.map_err(Errno::from);
+            let kind = unless_direct(ReadKind::Cached);
+            return self.fs.read_with(ino, offset, len, kind, requester::atime()).await.map_err(Errno::from);
         };
         let range = offset..offset.saturating_add(len.into());
         if reader == Reader::Process {
@@ -125,7 +126,8 @@ impl Coherence {
         {
             cache.write_back_mappings(node, &range).await;
         }
-        let data = self.fs.read_as(ino, range.start, len, unless_direct(ReadKind::Uncached)).await?;
+        let data =
+            self.fs.read_with(ino, range.start, len, unless_direct(ReadKind::Uncached), requester::atime()).await?;
         // The mapped file may be stale, or have lost changes in the earlier daemon's crash. Only a new page fault
         // detects that, so the process must repeat its read.
         if cache.has_lost_buffer(node, range.start, data.len()).await {

@@ -290,7 +290,7 @@ impl<'a> Arguments<'a> {
 
     fn readdir(&mut self) -> Result<Readdir, DecodeError> {
         let raw: ReadIn = self.take()?;
-        Ok(Readdir { handle: raw.fh, after: raw.offset, len_bytes: raw.size })
+        Ok(Readdir { handle: raw.fh, after: raw.offset, len_bytes: raw.size, flags: raw.flags })
     }
 
     fn lock(&mut self) -> Result<(u64, AdvisoryLock), DecodeError> {

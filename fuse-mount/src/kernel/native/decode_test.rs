@@ -154,7 +154,7 @@ fn header_has_opcode_inode_and_caller() {
 fn each_sample_decodes_to_the_expected_request() {
     let lock = |kind, flock| AdvisoryLock { owner: 0xabc, start: 10, end: 19, kind, pid: 77, flock };
     let (name, value) = (|| b"user.a".to_vec(), || b"value".to_vec());
-    let readdir = Readdir { handle: 5, after: 4096, len_bytes: 8192 };
+    let readdir = Readdir { handle: 5, after: 4096, len_bytes: 8192, flags: 0o2 };
     for (opcode, body) in samples() {
         let found = decoded(opcode, &body);
         let expected = match opcode {

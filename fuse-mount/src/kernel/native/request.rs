@@ -232,6 +232,8 @@ pub(crate) struct Readdir {
     pub(crate) after: u64,
     /// The maximum length of the reply, in bytes.
     pub(crate) len_bytes: u32,
+    /// The flags of the open directory.
+    pub(crate) flags: u32,
 }
 
 /// COPY_FILE_RANGE.

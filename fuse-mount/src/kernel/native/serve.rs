@@ -271,6 +271,7 @@ impl<S: Service> Shared<S> {
             | FuseRequest::Create { flags, .. }
             | FuseRequest::Read { flags, .. }
             | FuseRequest::Tmpfile { flags, .. } => Intent::of_open(flags),
+            FuseRequest::Readdir(ref readdir) | FuseRequest::Readdirplus(ref readdir) => Intent::of_open(readdir.flags),
             FuseRequest::Getattr { handle } => Intent { is_for_size: handle.is_some(), ..Intent::default() },
             _ => Intent::default(),
         };
