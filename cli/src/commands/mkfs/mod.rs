@@ -42,10 +42,10 @@ const NAME: &str = "mkfs.lunfs";
 
 /// Create a lunfs volume, destroying all data on the device
 ///
-/// If the first 8 MiB or the last 2 MiB of the device are not all zeroes, the command asks for confirmation on a terminal
-/// and otherwise requires -f. On dm-crypt, where unused space looks random, only content with a known signature counts.
-/// A mounted volume and the parent of a Hyper-V checkpoint are never overwritten. An image file becomes readable by its
-/// owner only, because it holds the cluster key.
+/// If the first 8 MiB or the last 2 MiB of the device are not all zeroes, the command asks for confirmation on a
+/// terminal and otherwise requires -f. On dm-crypt, where unused space looks random, only content with a known
+/// signature counts. A mounted volume and the parent of a Hyper-V checkpoint are never overwritten. An image file
+/// becomes readable by its owner only, because it holds the cluster key.
 ///
 /// Sizes are in bytes, or have a unit (512M, 1.5G, 2GB: powers of 1024). All options of mkfs.gfs2 are accepted,
 /// but SIZE is not a block count.
