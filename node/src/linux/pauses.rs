@@ -16,9 +16,9 @@ const RTC: &str = "/sys/class/rtc/rtc0/since_epoch";
 /// The least time between two reads. Each traps to the hypervisor about twenty times, which would limit the rate of
 /// writes. A reverted guest can therefore write for this long.
 const READ_INTERVAL_MIN: Span = Span::ms(1);
-/// The interval is at least this many times the duration of a read, so that writes wait for the RTC for at most a tenth
+/// The interval is at least this many times the duration of a read, so that writes wait for the RTC for at most 5 %
 /// of the time. A chip on an I²C bus takes a millisecond.
-const INTERVAL_PER_DURATION: u64 = 9;
+const INTERVAL_PER_DURATION: u64 = 19;
 /// The RTC counts whole seconds.
 const DRIFT_MAX: Span = Span::ms(2000);
 
@@ -128,10 +128,10 @@ mod tests {
     }
 
     #[test]
-    fn an_rtc_of_any_speed_takes_about_a_tenth_of_the_time_at_most() {
+    fn an_rtc_of_any_speed_takes_about_a_twentieth_of_the_time_at_most() {
         for duration_us in [10, 300, 1000, 1100, 2500, 20_000] {
             let (spent_us, ..) = keep_writing(4_000_000, |_| duration_us);
-            assert!(spent_us < 480_000, "reads of {duration_us} µs have taken {spent_us} µs");
+            assert!(spent_us < 280_000, "reads of {duration_us} µs have taken {spent_us} µs");
         }
     }
 
