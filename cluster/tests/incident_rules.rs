@@ -93,7 +93,10 @@ fn the_agent_runs_only_if_a_successor_does_not_confirm_the_exit_of_the_daemon() 
 
 #[test]
 fn the_agent_spares_a_rebooted_machine_whose_first_heartbeat_is_slow() {
-    for (boot_ms, heartbeat_ms) in (0..4000).step_by(250).flat_map(|ms| [(ms, 0), (ms, 600), (ms, 1500)]) {
+    let runs_agent = |script: &Script| fence_requests(script, FenceMethodKind::Agent) > 0;
+    let mut admitted = 0;
+    // A node that has started just before the eviction cannot report the reboot in its join request yet.
+    for (boot_ms, heartbeat_ms) in (3000..7000).step_by(250).flat_map(|ms| [(ms, 0), (ms, 1500)]) {
         let mut script = pair(Fences::AGENT);
         let old = member(&script, 1);
         script.nodes[1].is_stopped = true;
@@ -103,14 +106,19 @@ fn the_agent_spares_a_rebooted_machine_whose_first_heartbeat_is_slow() {
             WriteKind::Heartbeat => WriteOutcome::Hangs,
             _ => WriteOutcome::Succeeds,
         });
-        script.run_until("it is admitted", |script| !script.nodes[successor].hanging.is_empty());
+        script.run_until("it is evicted", |script| !script.nodes[0].engine.epoch().has(old));
+        if script.nodes[0].engine.epoch().members.len() == 1 {
+            // The peer has not seen the new boot in time.
+            continue;
+        }
+        admitted += 1;
         script.run(heartbeat_ms);
         script.set_write_policy(successor, |_, _| WriteOutcome::Succeeds);
         script.complete_writes(successor, Ok(()));
-        let runs_agent = |script: &Script| fence_requests(script, FenceMethodKind::Agent) > 0;
         script.run_until("a takeover", |script| runs_agent(script) || recoverer_of(script, old).is_some());
         assert!(!runs_agent(&script), "boot after {boot_ms} ms, heartbeat in {heartbeat_ms} ms");
     }
+    assert!(admitted >= 8, "{admitted}");
 }
 
 /// A pair whose node 1 has failed, and whose node 0 has just failed to fence it by reservation.

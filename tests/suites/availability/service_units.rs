@@ -53,7 +53,8 @@ fn a_condition_waits_for_a_blocked_volume_and_doctor_lists_its_unit() {
     let (_watchdog, cluster) = booted("unit-condition", 2, "dead_after=120", &[]);
     let dir = cluster.dir();
     let bash = |node: usize, script: &str| cluster.run(node, &["bash", "-ec", script, &dir]);
-    let prepare = r#"echo rows >"$0/table"; lunfs sync "$0"; cp "$(type -P stat)" /run/systemd-fstab-generator
+    let prepare = r#"echo rows >"$0/table"; lunfs sync "$0"
+        install -D "$(type -P stat)" /run/system-generators/systemd-fstab-generator
         printf '%s\n' [Unit] "ConditionPathExists=|!$0/table" "ConditionPathIsDirectory=|!$0" [Service] Type=oneshot \
             'ExecStart=/bin/touch /run/set-up' >/run/systemd/system/setup.service"#;
     bash(0, prepare).ok();
@@ -65,7 +66,7 @@ fn a_condition_waits_for_a_blocked_volume_and_doctor_lists_its_unit() {
             let start = scope.spawn(|| cluster.run(0, &["systemctl", "start", "setup"]));
             await_blocked_manager(&cluster);
             // This request is younger than the manager's, so both have reached any limit once it has failed.
-            let generator = bash(0, r#"until ! /run/systemd-fstab-generator "$0"; do sleep 0.1; done"#);
+            let generator = bash(0, r#"while timeout -s KILL 30 /run/system-generators/* "$0"; do sleep 0.1; done"#);
             unblock();
             assert!(generator.stderr.contains("timed out"), "{}", generator.text());
             start.join().unwrap().ok();
