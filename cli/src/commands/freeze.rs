@@ -7,6 +7,7 @@ use anyhow::Context;
 use clap::Args;
 use fuse_mount::control::Command as Request;
 use mounts::client::Daemon;
+use rustix::io::Errno;
 
 use super::{Command, Run};
 use crate::history;
@@ -35,14 +36,18 @@ impl Run for Freeze {
     fn run(self) -> anyhow::Result<ExitCode> {
         let daemon = Daemon::of(&self.spec)?;
         // Pages that were dirtied through mmap are still only in the kernel's page cache.
-        let sync = || std::fs::File::open(daemon.mounted_on()).and_then(|dir| Ok(rustix::fs::syncfs(dir)?));
-        if sync().is_err() {
-            // syncfs(2) reports an earlier loss of changes only once, so a second call shows whether this sync works.
-            let mount = daemon.mounted_on().display();
-            sync().with_context(|| format!("{mount}: not frozen, because the sync has failed; see 'lunfs status'"))?;
-            eprintln!("lunfs freeze: warning: {mount} has lost changes since the previous sync; see 'lunfs events'");
-        }
+        let mount = daemon.mounted_on().display();
+        let has_loss = match std::fs::File::open(daemon.mounted_on()).map(rustix::fs::syncfs) {
+            // A loss fails each sync until it is cleared. The freeze commits too, and fails if that does not work.
+            Ok(Err(Errno::IO)) => true,
+            synced => synced
+                .and_then(|synced| Ok(synced.map(|()| false)?))
+                .with_context(|| format!("{mount}: not frozen, because the sync has failed; see 'lunfs status'"))?,
+        };
         daemon.call(Request::Freeze)?;
+        if has_loss {
+            eprintln!("lunfs freeze: warning: {mount} has lost changes; see 'lunfs status'");
+        }
         history::record(daemon.mounted_on());
         Ok(ExitCode::SUCCESS)
     }

@@ -222,6 +222,9 @@ fn every_sync_of_lost_content_fails_on_each_node_until_it_is_rewritten_or_cleare
         shell(dir, "echo >b/later$$; sync b/later$$ b || sync b/later$$ b").ok();
         shell(dir, "sync kept b").status_is(&[1]);
     }
+    let on_node = |command: &str| run(need::lunfs(), [command.as_ref(), node.as_os_str()]).ok();
+    assert!(on_node("freeze").stderr.contains("has lost changes"), "a loss must not prevent a snapshot");
+    on_node("thaw");
     pair.restart();
     check(&["here", "there", "cleared", "a/old", "a", "b"], &["kept", "."]);
     shell(node, "echo again >here; echo again >a/tmp; mv a/tmp a/old").ok();
