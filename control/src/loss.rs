@@ -2,9 +2,6 @@
 
 use serde::{Deserialize, Serialize};
 
-/// Begins the error of a sync command that has committed all changes, but finds a loss on record.
-pub const SYNC_FAILURE: &str = "a daemon has failed, and changes that it had not committed are lost";
-
 /// The changes and locks that a node has lost since it was mounted, or since `lunfs clear`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Loss {

@@ -185,11 +185,11 @@ impl Attempt {
             create_beneath(&self.root, self.order.parent)
         };
         let parent = label().or_status("label the copy")?;
-        match pool.daemon()?.call_extended(ExtendedCommand::Sync) {
-            // A loss stays on record, but concerns the copy only if this daemon was replaced meanwhile.
-            Err(ControlError::Refused { message, .. }) if message.starts_with(control::loss::SYNC_FAILURE) => {}
-            synced => _ = synced.map_err(|error| Status::unavailable(format!("cannot sync the copy: {error}")))?,
-        }
+        let daemon = pool.daemon()?;
+        // A loss on record fails a sync, but concerns the copy only if this daemon was replaced meanwhile.
+        let commit = |error| daemon.call_extended(ExtendedCommand::Commit { is_sync: false }).map_err(|_| error);
+        let synced = daemon.call_extended(ExtendedCommand::Sync).or_else(commit);
+        synced.map_err(|error| Status::unavailable(format!("cannot sync the copy: {error}")))?;
         if pool.daemon_pid()? != self.daemon_pid {
             return Err(Status::unavailable("the daemon was replaced, and may have lost a part of the copy"));
         }

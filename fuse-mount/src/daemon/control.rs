@@ -25,7 +25,7 @@ use tokio::net::UnixStream;
 use tokio::time::timeout;
 
 use crate::bounded::{self, UnmountInterrupt};
-use crate::control::loss::{Affected, SYNC_FAILURE};
+use crate::control::loss::Affected;
 use crate::control::symptoms::Symptoms;
 use crate::control::{
     Command, ErrorReply, ExtendedCommand, ExtendedRequest, Grown, Journals, LINE_MAX_BYTES, Outcome, Request, Response,
@@ -320,8 +320,9 @@ impl ControlServer {
             tracker.review_all();
             if tracker.fails_check(SyncCheck::Volume).await != Ok(false) || tracker.refuses(client.pid, [None; 2]).await
             {
-                let remedy = "check the files that 'lunfs status' lists, and then run 'lunfs clear'";
-                return Err(error_reply(Errno::IO, format!("{SYNC_FAILURE}; {remedy}")));
+                let lost = "a daemon has failed, and changes that it had not committed are lost; check the files that \
+                            'lunfs status' lists, and then run 'lunfs clear'";
+                return Err(error_reply(Errno::IO, lost.to_owned()));
             }
         }
         Ok(Value::Null)
