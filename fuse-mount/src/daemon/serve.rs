@@ -164,6 +164,9 @@ impl ActiveMount {
             };
             listen(registration, server)
         });
+        if socket.is_none() {
+            super::superblock::on_missing_socket(&volume.fs, plan);
+        }
         log_start(plan, fs, inheritance);
         let mount_watch_task =
             runtime.spawn(watch(Arc::clone(&volume.fs), fs, attached.mount_id, Arc::clone(&mount_watch)));

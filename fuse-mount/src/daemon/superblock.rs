@@ -102,6 +102,13 @@ pub(super) fn make_sync_durable(fs: &Arc<Fs>, id: FsId, kind: FsType, plan: &Mou
     }
 }
 
+/// Makes `fs` commit each change if its anchor's server cannot reach this daemon, which has no control socket.
+pub(super) fn on_missing_socket(fs: &Fs, plan: &MountPlan<'_>) {
+    if needs_sync(&plan.options) && !features::supports_syncfs() {
+        commit_each_change(fs, &plan.paths.target, "its daemon has no control socket");
+    }
+}
+
 fn commit_each_change(fs: &Fs, target: &Path, cause: &str) {
     fs.make_synchronous();
     tracing::warn!(
