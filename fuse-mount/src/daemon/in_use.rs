@@ -28,17 +28,16 @@ const INTERVAL: Duration = Duration::from_secs(2);
 const AFTER_LEAVING: Duration = Duration::from_secs(60);
 /// The same after a failure, in seconds. This suffices for a reboot, and for a guardian to replace the daemon.
 const AFTER_FAILURE_S: u64 = 600;
-const RELEASES_WITHOUT_MARK: [&str; 5] = ["0.1.", "0.2.", "0.3.", "0.4.", "0.5."];
 const ERASED: &str = "another program has erased or overwritten the superblock, so no node can mount or recover";
 
-fn is_older(version: LunfsVersion) -> bool {
+pub(super) fn is_before_0_6(version: LunfsVersion) -> bool {
     let version = version.to_string();
-    RELEASES_WITHOUT_MARK.iter().any(|release| version.starts_with(release))
+    ["0.1.", "0.2.", "0.3.", "0.4.", "0.5."].iter().any(|release| version.starts_with(release))
 }
 
 /// A time in the future counts like one in the past, so that a wrong clock cannot withhold the mark for good.
 fn may_return(node: &AbsentNode) -> bool {
-    node.has_failed && is_older(node.version) && now_s().abs_diff(node.since_s) < AFTER_FAILURE_S
+    node.has_failed && is_before_0_6(node.version) && now_s().abs_diff(node.since_s) < AFTER_FAILURE_S
 }
 
 pub(super) struct SuperblockWatch {
@@ -103,13 +102,13 @@ impl SuperblockWatch {
         }
         let (epoch, present, _) = cluster.present();
         // An older node may have read the superblock just before it was marked, and reads it again once it has joined.
-        let older_joins = cluster.joining_versions().into_iter().any(is_older);
-        if older_joins || present.iter().any(|it| epoch.has(it.node) && it.version.is_some_and(is_older)) {
+        let older_joins = cluster.joining_versions().into_iter().any(is_before_0_6);
+        if older_joins || present.iter().any(|it| epoch.has(it.node) && it.version.is_some_and(is_before_0_6)) {
             self.older_seen_at = Some(Instant::now());
             return Some(false);
         }
         let is_withheld = self.older_seen_at.is_some_and(|at| at.elapsed() < AFTER_LEAVING)
-            || present.iter().any(|it| it.version.map_or(epoch.has(it.node), is_older));
+            || present.iter().any(|it| it.version.map_or(epoch.has(it.node), is_before_0_6));
         if is_in_use || is_withheld {
             return None;
         }

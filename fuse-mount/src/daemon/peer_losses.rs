@@ -14,6 +14,7 @@ use node::runtime::platform::Clock;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
+use super::in_use::is_before_0_6;
 use super::inquiries::{Inquiry, ask};
 use super::recorded_losses::RecordedLosses;
 use crate::control::faults::Report;
@@ -23,12 +24,10 @@ use crate::takeover::{PeerLosses, Rewrite, SyncCheck, Tracker};
 const POLL: Duration = Duration::from_millis(250);
 const RETRY_AFTER: Duration = Duration::from_millis(20);
 const WARN_AFTER: Duration = Duration::from_secs(5);
-/// A sync fails if a member has not told for this long whether it has a loss. A silent one is evicted much earlier.
+/// A sync fails if a member has not replied for this long whether it has a loss. A silent one is evicted much earlier.
 const ANSWER_MAX: Duration = Duration::from_secs(60);
 /// The rewrites that fit one inquiry. Further ones are dropped, so the syncs of their files keep failing.
 const REWRITES_MAX: usize = 500;
-/// The releases that do not answer.
-const OLDER: [&str; 5] = ["0.1.", "0.2.", "0.3.", "0.4.", "0.5."];
 
 #[derive(Serialize, Deserialize)]
 pub(super) struct LossReply {
@@ -83,12 +82,12 @@ pub(super) fn follow(cluster: ClusterHandle, tracker: &Arc<Tracker>, recorded: R
 }
 
 impl Peers {
-    /// The members that may have a loss. A victim has no daemon that could tell.
+    /// The members that may have a loss. A victim has no daemon that could reply.
     fn suspects(&self) -> BTreeSet<String> {
         let (epoch, present, own) = self.cluster.present();
-        let answers = |version: String| !OLDER.iter().any(|older| version.starts_with(older));
         let peers = present.into_iter().filter(|peer| epoch.has(peer.node) && Some(peer.node) != own);
-        let peers = peers.filter(|peer| peer.version.is_none_or(|version| answers(version.to_string())));
+        // Those releases do not reply.
+        let peers = peers.filter(|peer| !peer.version.is_some_and(is_before_0_6));
         let mut ids: BTreeSet<String> = peers.map(|peer| peer.node.to_string()).collect();
         // A node without a lease may know no members, which must not make it forget their replies.
         let mut intact = self.intact.lock();
@@ -112,7 +111,7 @@ impl Peers {
         self.recorded.fail(check, epoch, answered).await
     }
 
-    /// Whether `check` fails on a peer. `None`: one has not told.
+    /// Whether `check` fails on a peer. `None`: one has not replied.
     async fn ask(&self, check: Option<SyncCheck>) -> Option<bool> {
         let mut suspects = self.suspects();
         if suspects.is_empty() {
@@ -149,12 +148,12 @@ impl PeerLosses for Peers {
                 }
                 if began.elapsed() > WARN_AFTER && !std::mem::replace(&mut has_warned, true) {
                     let nodes = Vec::from_iter(self.suspects()).join(", ");
-                    tracing::warn!(%nodes, "a sync waits for peers to tell whether they have lost changes");
+                    tracing::warn!(%nodes, "a sync waits for peers to report whether they have lost changes");
                 }
                 self.clock.sleep(RETRY_AFTER).await;
             }
             tracing::error!(
-                "a sync fails because a peer does not tell whether it has lost changes; see 'lunfs status'"
+                "a sync fails because a peer does not report whether it has lost changes; see 'lunfs status'"
             );
             true
         })
