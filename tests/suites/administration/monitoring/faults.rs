@@ -195,7 +195,7 @@ fn a_loss_shows_on_every_node_until_it_is_cleared() {
     need::tools(&["chromium"]);
     let (site, port) = (Site::new("faults-loss"), free_port());
     let token = site.scratch.path("token");
-    std::fs::write(&token, super::TOKEN).unwrap();
+    fs::write(&token, TOKEN).unwrap();
     let b = site.mount("b", &format!("metrics=127.0.0.1:{port},metrics_token={}", token.display()));
     let a = Detached::mount(site.volume.image(), site.scratch.path("a"), "node=a,commit=600");
     let group = Cgroup::create();
@@ -223,7 +223,7 @@ fn a_loss_shows_on_every_node_until_it_is_cleared() {
     }
     let mut browser = Browser::start(&site.scratch.path("profile"));
     browser.resize(1200, 800);
-    browser.open(&format!("http://127.0.0.1:{port}/#token={}", super::TOKEN));
+    browser.open(&format!("http://127.0.0.1:{port}/#token={TOKEN}"));
     eventually("the page names the file and the process", || names_both(&browser.text("#faults")));
     assert_eq!(browser.evaluate("document.images.length"), 0);
     browser.screenshot("faults");
