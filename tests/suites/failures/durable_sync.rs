@@ -213,13 +213,14 @@ fn an_unmount_is_durable_without_the_helper_and_beside_a_bind_mount() {
     scenario(
         "umount",
         r#"
-        old_kernel_node a "$image"; mkdir b; mount --bind a b
+        node a "$image"; mkdir b; mount --bind a b
         fill a/bound; umount.lunfs a; crash b; intact b/bound
-        fill b/last
-        python3 -c 'import ctypes, os, sys
-assert ctypes.CDLL(None).umount2(b"b", 0) == 0
-os.system(f"kill -KILL {sys.argv[1]}")' "$(daemon b)"
-        eventually node a "$image"; intact a/last
+        umount.lunfs b
+        old_kernel_node a "$image"; fill a/last
+        python3 -c 'import contextlib, ctypes, os, sys
+os.mkdir("a/latest"); assert ctypes.CDLL(None).umount2(b"a", 0) == 0
+with contextlib.suppress(ProcessLookupError): os.kill(int(sys.argv[1]), 9)' "$(daemon a)"
+        eventually node a "$image"; intact a/last; test -d a/latest
         umount.lunfs a
         "#,
     );
