@@ -71,7 +71,7 @@ impl Files {
 
     fn attributes(&self, inode: INodeNo) -> Option<FileAttr> {
         let (kind, size, perm) = match self.disk(inode) {
-            Some(disk) => (FileType::RegularFile, disk.size_bytes(), 0o666),
+            Some(disk) => (FileType::RegularFile, disk.size_bytes(), 0o600),
             None if inode == INodeNo::ROOT => (FileType::Directory, 0, 0o755),
             None => return None,
         };
