@@ -70,6 +70,8 @@ pub(crate) struct FileLocks {
     beacons: Mutex<BTreeMap<dlm::NodeId, Arc<OnceCell<LockId>>>>,
     /// Learns when a flock(2) lock passes to a peer. It is weak, because the filesystem's lock service refers to this.
     fs: OnceLock<Weak<Fs>>,
+    /// The locks of all [`Turn`]s. `None`: the node is leaving.
+    turns: Mutex<Option<BTreeSet<LockId>>>,
     pub(crate) grace: Grace,
     pub(crate) witness: Arc<Witness>,
 }
@@ -160,6 +162,7 @@ impl FileLocks {
             releases,
             beacons: Mutex::default(),
             fs: OnceLock::new(),
+            turns: Mutex::new(Some(BTreeSet::new())),
             grace,
         })
     }
@@ -388,6 +391,7 @@ impl FileLocks {
     /// Releases all locks at an unmount. The kernel does not wait for the daemon to process the last RELEASE requests.
     pub(crate) fn release_all(&self) {
         self.grace.close();
+        self.release_turns();
         let beacons = std::mem::take(&mut *self.beacons.lock());
         for beacon in beacons.values().filter_map(|beacon| beacon.get()) {
             self.unlock(*beacon);

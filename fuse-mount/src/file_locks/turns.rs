@@ -29,7 +29,7 @@ impl Turn {
     }
 
     pub(crate) fn share(&mut self) {
-        if std::mem::take(&mut self.is_exclusive) {
+        if std::mem::take(&mut self.is_exclusive) && self.locks.turns.lock().is_some() {
             let (lock, mode, manner) = (self.lock, Mode::ProtectedRead, RequestFlags::default());
             self.locks.member.lock(Input::Convert { lock, mode, manner, value: None }).ok();
         }
@@ -38,7 +38,10 @@ impl Turn {
 
 impl Drop for Turn {
     fn drop(&mut self) {
-        self.locks.unlock(self.lock);
+        let is_held = self.locks.turns.lock().as_mut().is_some_and(|turns| turns.remove(&self.lock));
+        if is_held {
+            self.locks.unlock(self.lock);
+        }
     }
 }
 
@@ -51,6 +54,7 @@ impl FileLocks {
         is_exclusive: bool,
     ) -> Option<Turn> {
         let _permit = self.grace.permit().await;
+        self.turns.lock().as_ref()?;
         let name = ResourceName { class: TURN, number: node.0, generation };
         let mode = if is_exclusive { Mode::Exclusive } else { Mode::ProtectedRead };
         let guard = tokio::select! {
@@ -60,6 +64,18 @@ impl FileLocks {
         };
         self.wait_for_lease().await.ok()?;
         self.witness.record_use(node, Turn::as_use(is_exclusive));
-        Some(Turn { locks: Arc::clone(self), lock: guard.keep(), is_exclusive })
+        let mut turns = self.turns.lock();
+        let turns = turns.as_mut()?;
+        let lock = guard.keep();
+        turns.insert(lock);
+        Some(Turn { locks: Arc::clone(self), lock, is_exclusive })
+    }
+
+    /// Releases all turns, and takes no more. A node that still has a lock cannot leave cleanly.
+    pub(super) fn release_turns(&self) {
+        let turns = self.turns.lock().take();
+        for lock in turns.into_iter().flatten() {
+            self.unlock(lock);
+        }
     }
 }

@@ -176,3 +176,18 @@ fn the_lock_of_a_directory_outlives_its_daemon_unless_a_peer_has_had_it() {
     until("the refusal has ended", WAIT_MAX, || fs::write(pair.node.path("other"), "").is_ok());
     pair.end();
 }
+
+#[test]
+fn a_node_that_caches_the_locks_of_directories_leaves_cleanly() {
+    let mut pair = Pair::new("dirlock-leave");
+    for number in 0..16 {
+        let dir = pair.node.path(&number.to_string());
+        fs::create_dir(&dir).unwrap();
+        try_flock("-x", &dir).ok();
+    }
+    pair.node.umount();
+    pair.node = Detached::mount(pair.volume.image(), pair.scratch.path("again"), "node=node");
+    let events = run(need::lunfs(), ["events".as_ref(), pair.peer.dir().as_os_str()]).ok().stdout;
+    assert!(events.contains("is leaving") && !events.contains("without leaving cleanly"), "{events}");
+    pair.end();
+}
