@@ -187,7 +187,11 @@ fn a_node_that_caches_the_locks_of_directories_leaves_cleanly() {
     }
     pair.node.umount();
     pair.node = Detached::mount(pair.volume.image(), pair.scratch.path("again"), "node=node");
-    let events = run(need::lunfs(), ["events".as_ref(), pair.peer.dir().as_os_str()]).ok().stdout;
-    assert!(events.contains("is leaving") && !events.contains("without leaving cleanly"), "{events}");
+    let mut events = String::new();
+    until("the log has the end of the first mount", WAIT_MAX, || {
+        events = run(need::lunfs(), ["events".as_ref(), pair.peer.dir().as_os_str()]).ok().stdout;
+        events.contains("node node left") || events.contains("without leaving cleanly")
+    });
+    assert!(!events.contains("without leaving cleanly"), "{events}");
     pair.end();
 }
