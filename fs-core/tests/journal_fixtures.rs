@@ -126,7 +126,8 @@ async fn replay(image: &Image) -> Vec<Replayed> {
         assert_eq!(*log.owners(), Owners::All, "the kernel names no owners");
         let done = recovery.apply(&log).await.unwrap();
         assert!(!done.stamped);
-        assert!(head::find(&*image.device, journal).await.unwrap().header.is_clean());
+        let closing = head::find(&*image.device, journal).await.unwrap().header;
+        assert!(closing.is_clean() && !closing.stamped);
         all.push(done);
     }
     all

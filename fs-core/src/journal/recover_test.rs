@@ -188,7 +188,8 @@ async fn image_with_a_wrong_checksum_fails_only_if_checksums_are_trusted() {
     assert!(recover(recovery).await.is_err());
     recovery.checksums_hold = false;
     replayed(recover(recovery).await);
-    assert!(!head::find(&*volume.device, &volume.map).await.unwrap().header.stamped);
+    // No other implementation has used this journal, so the checksums can be restored later.
+    assert!(head::find(&*volume.device, &volume.map).await.unwrap().header.stamped);
 }
 
 /// A read-only view of the device, which panics on any write.
