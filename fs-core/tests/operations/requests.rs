@@ -162,6 +162,7 @@ pub(crate) async fn children(fs: &Fs, dir: InodeNo) -> Vec<InodeNo> {
         found.extend((!entry.is_special()).then_some(entry.ino));
         true
     };
+    fs.note_opendir(dir);
     fs.readdirplus(dir, 0, &mut note).await.unwrap();
     settle(fs).await;
     found
