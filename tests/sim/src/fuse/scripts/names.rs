@@ -144,10 +144,18 @@ pub(super) async fn late_renewal(Scene { sim, local, peer, .. }: Scene) -> Resul
 
 pub(super) async fn linked_token(Scene { sim, local, peer, .. }: Scene) -> Result<bool, Errno> {
     peer.link(&[b"d0", b"c"], &[b"second"]).await?;
-    let slow = local.delayed(3 * MS, 0);
+    // The race needs the peer's renames to fall between two requests, so the delay varies.
+    let slowly = async {
+        for delay in [3 * MS, 2 * MS, 5 * MS, MS] {
+            if !take_token(&sim, &local.delayed(delay, 0), 60).await? {
+                return Ok(false);
+            }
+        }
+        Ok::<_, Errno>(true)
+    };
     Ok(tokio::select! {
         biased;
-        is_sole = take_token(&sim, &slow, 60) => is_sole?,
+        is_sole = slowly => is_sole?,
         is_sole = take_token(&sim, &peer, u64::MAX) => is_sole?,
     })
 }
