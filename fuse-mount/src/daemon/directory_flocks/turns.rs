@@ -122,7 +122,11 @@ impl DirectoryFlocks {
                 let answers = ask::<TurnAnswer>(&self.cluster, &request).await;
                 match answers.into_iter().filter_map(|(_, answer)| answer).max() {
                     Some(TurnAnswer::Exclusive) => return None,
-                    Some(TurnAnswer::Shared) => return self.locks.try_turn(key.node, key.generation, false).await,
+                    Some(TurnAnswer::Shared) => match self.locks.try_turn(key.node, key.generation, false).await {
+                        Some(turn) => return Some(turn),
+                        // The peer's answer can overtake the conversion of its lock.
+                        None => self.clock.sleep(POLL).await,
+                    },
                     Some(TurnAnswer::Released) => explained_at = None,
                     Some(TurnAnswer::Yielding) => {
                         explained_at = None;
