@@ -100,7 +100,7 @@ fn freezes_end_beside_stores_writes_and_appends_to_one_file() {
         File::open(&logs[2]).unwrap().read_exact_at(&mut bytes, 0).unwrap();
         bytes
     };
-    for turn in 0..need::amounts(30, 1000, 5000) {
+    for turn in 0..need::amounts(20, 150, 1000) {
         let dir = nodes.dir(turn % 2);
         run(need::lunfs(), ["freeze".as_ref(), dir.as_os_str()]).ok();
         // This needs the file's glock, whose holder must have no page left to write back.

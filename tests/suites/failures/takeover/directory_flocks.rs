@@ -14,6 +14,17 @@ fn locking(descriptor: &str, mode: &str) -> String {
     format!("fcntl.flock({descriptor}, fcntl.LOCK_{mode} | fcntl.LOCK_NB)")
 }
 
+/// Locks exclusively. An open for a listing does not wait for the keeper to drop the blocker of an earlier one.
+fn lock_when_unblocked(program: &mut Program, descriptor: &str) {
+    until("the blocker is gone", WAIT_MAX, || {
+        let is_granted = program.eval(&locking(descriptor, "EX")) == "None";
+        if !is_granted {
+            program.succeeds(&[CLOSE]);
+        }
+        is_granted
+    });
+}
+
 fn pair_with_directory(name: &'static str) -> Pair {
     let pair = Pair::new(name);
     fs::create_dir(pair.peer.path("dir")).unwrap();
@@ -98,8 +109,9 @@ fn a_second_holder_that_has_opened_the_directory_for_a_listing_cannot_write() {
     let mut bystander = Program::on(pair.node.dir());
     second.succeeds(&["fd('dir/count')"]);
     for (one, other) in [(PLAIN, LISTINGS[0]), (LISTINGS[0], LISTINGS[1]), (LISTINGS[1], LISTINGS[0])] {
-        first.succeeds(&[&locking(one, "EX"), "write('dir/first', '')"]);
-        second.succeeds(&[&locking(other, "EX")]);
+        lock_when_unblocked(&mut first, one);
+        first.succeeds(&["write('dir/first', '')"]);
+        lock_when_unblocked(&mut second, other);
         second.gets("ENOLCK", &["os.write(fd('dir/count'), b'1')", "write('dir/second', '')"]);
         second.gets("False", &["shell(f'touch {ROOT}/dir/child') == 0"]);
         bystander.succeeds(&["write('other', '')"]);
@@ -108,7 +120,8 @@ fn a_second_holder_that_has_opened_the_directory_for_a_listing_cannot_write() {
         second.succeeds(&[CLOSE]);
         until("the program may write", WAIT_MAX, || second.eval("write('other', '')") == "None");
         // Without a peer's lock it works, and excludes the peer.
-        second.succeeds(&[&locking(other, "EX"), "write('other', '')"]);
+        lock_when_unblocked(&mut second, other);
+        second.succeeds(&["write('other', '')"]);
         try_flock("-s", &pair.peer.path("dir")).status_is(&[1]);
         second.succeeds(&[CLOSE]);
     }

@@ -223,7 +223,8 @@ fn every_sync_of_lost_content_fails_on_each_node_until_it_is_rewritten_or_cleare
         shell(dir, "sync kept b").status_is(&[1]);
     }
     let on_node = |command: &str| run(need::lunfs(), [command.as_ref(), node.as_os_str()]).ok();
-    assert!(on_node("freeze").stderr.contains("has lost changes"), "a loss must not prevent a snapshot");
+    // A loss must not prevent a snapshot. On the older path this test has no anchor, so syncfs(2) cannot report it.
+    assert_eq!(on_node("freeze").stderr.contains("has lost changes"), need::linux() >= (6, 18));
     on_node("thaw");
     pair.restart();
     check(&["here", "there", "cleared", "a/old", "a", "b"], &["kept", "."]);
