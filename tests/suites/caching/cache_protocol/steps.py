@@ -70,7 +70,7 @@ def renamed(local, peer):
 
 def listing(local, peer):
     """The kernel would notice a new mtime itself."""
-    fd, before = os.open(local, os.O_RDONLY), os.stat(peer)
+    fd, before = os.open(local, os.O_RDONLY | os.O_DIRECTORY), os.stat(peer)
     assert os.listdir(fd) == ["file"]
     os.mkdir(f"{peer}/new")
     os.utime(peer, ns=(before.st_atime_ns, before.st_mtime_ns))
