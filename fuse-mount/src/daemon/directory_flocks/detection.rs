@@ -1,64 +1,54 @@
 //! Finds the locks that programs have taken on directories without a turn, and stops their holders if a peer has one.
 //!
-//! Before a process opens or changes a file, the daemon reads the descriptors of that process and of its ancestors, if
-//! they have opened such a directory. `/proc/locks` shows all locks, but takes milliseconds, so it is only polled.
+//! Before each open of a file and each change, the daemon reads the descriptors of such directories in the process and
+//! its ancestors. `/proc/locks` shows all locks, but takes milliseconds, so it is only polled.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use support::proc;
 
-use super::table::{Key, Table};
+use super::descriptors::{self, KernelLock, Wanted, Watched, locked_by, parse_locks};
+use super::table::{Key, Location, Table};
 use super::{DirectoryFlocks, TICK};
-use crate::programs::ProgramId;
-use crate::system::mountinfo::FsId;
+use crate::programs::{Author, ProgramId};
 use crate::takeover::Tracker;
 
-/// A process that keeps making requests is searched this often. A new description or requester ends the pause.
-const SEARCH_EVERY: Duration = Duration::from_millis(10);
-/// Only the highest descriptors of a process are read, because a request waits meanwhile.
-const DESCRIPTORS_MAX: usize = 64;
+/// Each request waits for the descriptors of this many of the process's newest descriptions. The poll has the others.
+const SUSPECTS_MAX: usize = 32;
+/// The search of a larger descriptor table would hold up the requests of other processes, so it gets its own thread.
+const INLINE_SEARCH_MAX: u32 = 256;
 /// How often `/proc/locks` is read for the descriptions that have been open for longer than a few ticks.
 const POLL_EVERY: Duration = Duration::from_secs(2);
 
 /// `PROC_PID_INIT_INO` of the kernel.
 const INITIAL_PID_NAMESPACE: u64 = 0xEFFF_FFFC;
 
-/// A flock(2) lock that the kernel has granted.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct KernelLock {
-    pub(super) inode: u64,
-    pub(super) pid: u32,
-    pub(super) is_exclusive: bool,
-}
-
-/// The granted flock(2) locks on `fs` in the text of `/proc/locks` or of an `fdinfo` file.
-fn parse(text: &str, fs: FsId) -> Vec<KernelLock> {
-    let device = format!("{:02x}:{:02x}:", fs.major, fs.minor);
-    let parse_line = |line: &str| {
-        // A waiting request has `->` before its type.
-        let mut words = line.strip_prefix("lock:").unwrap_or(line).split_ascii_whitespace().skip(1);
-        let (Some("FLOCK"), Some(mode)) = (words.next(), words.nth(1)) else { return None };
-        let pid = words.next()?.parse().unwrap_or(0);
-        let inode = words.next()?.strip_prefix(&device)?.parse().ok()?;
-        Some(KernelLock { inode, pid, is_exclusive: mode == "WRITE" })
-    };
-    text.lines().filter_map(parse_line).collect()
-}
-
-/// The locks among the descriptors of a process, other than its standard streams.
-fn locked_by(process: u32, fs: FsId) -> Vec<KernelLock> {
-    let mut descriptors: Vec<u32> = proc::numbers(process, "fdinfo").unwrap_or_default();
-    descriptors.sort_unstable();
-    let highest = descriptors.into_iter().rev().take(DESCRIPTORS_MAX).take_while(|number| *number > 2);
-    let texts = highest.filter_map(|number| proc::text(process, &format!("fdinfo/{number}")).ok());
-    texts.flat_map(|text| parse(&text, fs)).map(|lock| KernelLock { pid: process, ..lock }).collect()
+/// A description that a process may have locked without a turn.
+struct Suspect {
+    ticket: u64,
+    key: Key,
+    location: Location,
+    /// Its open(2) has returned, so a search that misses it shows that the process has closed it or passed it on.
+    is_installed: bool,
 }
 
 impl Table {
-    fn unguarded(&self, tickets: &BTreeSet<u64>) -> BTreeSet<Key> {
-        let keys = tickets.iter().filter_map(|ticket| Some(self.descriptions.get(ticket)?.key));
-        keys.filter(|key| self.directories.get(key).is_some_and(|it| !it.is_guarded())).collect()
+    /// The suspects of `process` at a request of `thread`.
+    fn suspects(&self, process: u32, thread: u32) -> Vec<Suspect> {
+        let suspect = |&ticket: &u64| {
+            let it = self.descriptions.get(&ticket).filter(|it| it.location != Location::Elsewhere)?;
+            let is_installed = it.thread == thread || it.opened_at.elapsed() > TICK;
+            let suspect = Suspect { ticket, key: it.key, location: it.location, is_installed };
+            (!self.directories.get(&it.key)?.is_guarded()).then_some(suspect)
+        };
+        self.openers.get(&process).into_iter().flatten().rev().take(SUSPECTS_MAX).filter_map(suspect).collect()
+    }
+
+    fn has_stopped(&self, author: &Author) -> bool {
+        let mut stopped = self.stopped.iter().filter_map(|key| self.directories.get(key)?.stopped.as_ref());
+        stopped.any(|ids| ids.iter().any(|id| *id == ProgramId::ALL || author.program.contains(id)))
     }
 }
 
@@ -66,8 +56,8 @@ impl DirectoryFlocks {
     /// The locks of all processes, including the keeper.
     async fn kernel_locks(&self) -> Vec<KernelLock> {
         let fs = self.fs;
-        let read = self.runtime.spawn_blocking(move || parse(&proc::system("locks").unwrap_or_default(), fs));
-        read.await.unwrap_or_default()
+        let read = move || parse_locks(&proc::system("locks").unwrap_or_default(), fs).collect();
+        self.runtime.spawn_blocking(read).await.unwrap_or_default()
     }
 
     /// The same, with those that `/proc/locks` omits in a container because the process that took them has exited.
@@ -93,9 +83,7 @@ impl DirectoryFlocks {
                     && let Some(description) = table.descriptions.get_mut(&ticket).filter(|_| process != 0)
                 {
                     description.process = Some(process);
-                    let opener = table.openers.entry(process).or_default();
-                    opener.tickets.insert(ticket);
-                    opener.searched = None;
+                    table.openers.entry(process).or_default().insert(ticket);
                 }
             });
         }
@@ -106,28 +94,73 @@ impl DirectoryFlocks {
         let Some(tracker) = self.tracker.upgrade() else { return false };
         self.assign(&tracker);
         let author = tracker.author_of(thread);
+        if self.table.lock().has_stopped(&author) {
+            return true;
+        }
         for process in author.ancestry.iter() {
-            let began = Instant::now();
-            let suspects = {
-                let table = self.table.lock();
-                let is_recent = |(pid, at): (u32, Instant)| pid == author.pid && began < at + SEARCH_EVERY;
-                let due = table.openers.get(process).filter(|it| !it.searched.is_some_and(is_recent));
-                due.map(|opener| (table.unguarded(&opener.tickets), opener.tickets.last().copied()))
-            };
-            let Some((suspects, newest)) = suspects.filter(|(keys, _)| !keys.is_empty()) else { continue };
-            let locked = BTreeSet::from_iter(locked_by(*process, self.fs).into_iter().map(|lock| lock.inode));
-            for key in suspects.into_iter().filter(|key| locked.contains(&self.inode_of(*key))) {
+            for key in self.locked_suspects(*process, thread).await {
                 self.on_detected(key).await;
             }
-            // Only now, so that the other threads of the process wait too.
-            let mut table = self.table.lock();
-            if let Some(opener) = table.openers.get_mut(process).filter(|it| it.tickets.last().copied() <= newest) {
-                opener.searched = Some((author.pid, began));
+        }
+        self.table.lock().has_stopped(&author)
+    }
+
+    /// The directories that `process` has locked without a turn, at a request of `thread`.
+    async fn locked_suspects(&self, process: u32, thread: u32) -> BTreeSet<Key> {
+        let (suspects, watched) = {
+            let table = self.table.lock();
+            (table.suspects(process, thread), table.watched.get(&process).cloned())
+        };
+        if suspects.is_empty() {
+            return BTreeSet::new();
+        }
+        let inodes = BTreeSet::from_iter(suspects.iter().map(|it| self.inode_of(it.key)));
+        let wanted = Wanted { is_ambiguous: inodes.len() < suspects.len(), inodes };
+        let mut found = watched.map(|it| it.inodes()).unwrap_or_default();
+        let is_missing = |it: &&Suspect| {
+            wanted.is_ambiguous && it.location == Location::Unknown || !found.contains_key(&self.inode_of(it.key))
+        };
+        let missing = Vec::from_iter(suspects.iter().filter(is_missing).map(|it| it.ticket));
+        if !missing.is_empty()
+            && let Some(watched) = self.search(process, wanted, &missing).await
+        {
+            found = watched.inodes();
+            self.table.lock().watched.insert(process, Arc::new(watched));
+        }
+        let (mut table, mut locked) = (self.table.lock(), BTreeSet::new());
+        for suspect in suspects {
+            let is_locked = found.get(&self.inode_of(suspect.key));
+            locked.extend((is_locked == Some(&true)).then_some(suspect.key));
+            if let Some(description) = table.descriptions.get_mut(&suspect.ticket).filter(|_| suspect.is_installed) {
+                description.location = if is_locked.is_some() { Location::Watched } else { Location::Elsewhere };
             }
         }
-        let table = self.table.lock();
-        let mut stopped = table.stopped.iter().filter_map(|key| table.directories.get(key)?.stopped.as_ref());
-        stopped.any(|ids| ids.iter().any(|id| *id == ProgramId::ALL || author.program.contains(id)))
+        locked
+    }
+
+    /// Searches the descriptors of a process. Gives up once the descriptions `missing` are closed, because another
+    /// thread's listing usually ends long before the search of a large table.
+    async fn search(&self, process: u32, wanted: Wanted, missing: &[u64]) -> Option<Watched> {
+        let fs = self.fs;
+        if proc::Status::of(process)?.number("FDSize")? <= INLINE_SEARCH_MAX {
+            return Some(Watched::find(process, fs, descriptors::numbers(process), &wanted));
+        }
+        let (result, mut found) = tokio::sync::oneshot::channel();
+        self.runtime.spawn_blocking(move || {
+            let numbers = descriptors::numbers(process).take_while(|_| !result.is_closed());
+            let watched = Watched::find(process, fs, numbers, &wanted);
+            result.send(watched).ok();
+        });
+        loop {
+            let closed = self.closed.notified();
+            if !missing.iter().any(|ticket| self.table.lock().descriptions.contains_key(ticket)) {
+                return None;
+            }
+            tokio::select! {
+                watched = &mut found => return watched.ok(),
+                () = closed => {}
+            }
+        }
     }
 
     /// Detects the locks of holders that make no request. Called at each tick.
@@ -196,22 +229,5 @@ impl DirectoryFlocks {
             table.stopped.remove(&key);
             table.directories.entry(key).and_modify(|it| (it.stopped, it.turn) = (None, None));
         });
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_the_granted_flocks_of_the_mount_are_parsed() {
-        let text = "1: FLOCK  ADVISORY  WRITE 12 00:2d:70 0 EOF\n\
-                    1: -> FLOCK  ADVISORY  WRITE 13 00:2d:70 0 EOF\n\
-                    2: POSIX  ADVISORY  READ 14 00:2d:71 0 EOF\n\
-                    3: FLOCK  ADVISORY  WRITE 15 103:2d:72 0 EOF\n\
-                    pos:\t0\nlock:\t1: FLOCK  ADVISORY  READ 0 00:2d:73 0 EOF\n";
-        let found = parse(text, FsId { major: 0, minor: 45 });
-        let expected = [(70, 12, true), (73, 0, false)];
-        assert_eq!(found, expected.map(|(inode, pid, is_exclusive)| KernelLock { inode, pid, is_exclusive }));
     }
 }

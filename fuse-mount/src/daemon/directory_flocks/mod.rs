@@ -16,6 +16,7 @@
 //! If a peer has the directory locked by then, the holder's program is *stopped*: its changes fail with ENOLCK until it
 //! has released the lock.
 
+mod descriptors;
 mod detection;
 mod inheritance;
 pub(super) mod keeper;
@@ -31,6 +32,7 @@ use node::runtime::ClusterHandle;
 use node::runtime::platform::Clock;
 use parking_lot::Mutex;
 use tokio::runtime::Runtime;
+use tokio::sync::Notify;
 
 use self::keeper::Keeper;
 use self::table::{Key, Table};
@@ -55,6 +57,8 @@ struct DirectoryFlocks {
     root_inode: u64,
     keeper: Keeper,
     table: Mutex<Table>,
+    /// Signalled when a description is closed.
+    closed: Notify,
     /// A copy of [`Table::needs_checks`], which each open and each change consults.
     needs_checks: AtomicBool,
 }
@@ -81,6 +85,7 @@ pub(super) fn start(
         root_inode: volume.fs.root().get(),
         keeper: Keeper::new(fs, runtime.handle().clone()),
         table: Mutex::default(),
+        closed: Notify::new(),
         needs_checks: AtomicBool::new(false),
     });
     if let Some(inheritance) = inheritance {
@@ -120,6 +125,7 @@ impl DirectoryFlocks {
         if let Some(key) = self.with_table(|table| table.close(ticket)) {
             self.tend(key);
         }
+        self.closed.notify_waiters();
     }
 }
 

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use fs_core::types::fast::HashMap;
 use tokio::sync::Notify;
 
+use super::descriptors::Watched;
 use super::keeper::Blocker;
 use crate::file_locks::Turn;
 use crate::kernel::FuseNodeId;
@@ -44,16 +45,18 @@ pub(super) struct Description {
     pub(super) thread: u32,
     /// The process of that thread, once [`Table::openers`] has it.
     pub(super) process: Option<u32>,
+    pub(super) location: Location,
     pub(super) is_plain: bool,
     pub(super) opened_at: Instant,
 }
 
-/// A process whose descriptors may have a lock that needs detection.
-#[derive(Default)]
-pub(super) struct Opener {
-    pub(super) tickets: BTreeSet<u64>,
-    /// The process for whose request it was last searched, and when.
-    pub(super) searched: Option<(u32, Instant)>,
+/// Whether the process that has opened a description still has a descriptor for it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Location {
+    Unknown,
+    /// It is among [`Table::watched`].
+    Watched,
+    Elsewhere,
 }
 
 /// Serialises the changes of one directory's turn and blocker.
@@ -150,7 +153,10 @@ pub(super) struct Table {
     last_ticket: u64,
     /// The descriptions that need detection, and whose process has yet to be found. Most are closed before that.
     pub(super) unassigned: BTreeSet<u64>,
-    pub(super) openers: HashMap<u32, Opener>,
+    /// The other descriptions that need detection, by process.
+    pub(super) openers: HashMap<u32, BTreeSet<u64>>,
+    /// By process. An entry outlives its opener until the next sweep, because the next directory often follows at once.
+    pub(super) watched: HashMap<u32, Arc<Watched>>,
     /// The directories with a stopped program.
     pub(super) stopped: BTreeSet<Key>,
     /// The number of plain descriptions that each thread has listed.
@@ -175,7 +181,8 @@ impl Table {
         (entry.id, entry.thread) = (directory.id, thread);
         let is_plain = is_plain && self.listers.get(&thread).is_none_or(|count| *count < LISTINGS_MAX);
         self.last_ticket += 1;
-        self.descriptions.insert(self.last_ticket, Description { key, thread, process: None, is_plain, opened_at });
+        let description = Description { key, thread, process: None, location: Location::Unknown, is_plain, opened_at };
+        self.descriptions.insert(self.last_ticket, description);
         self.last_ticket
     }
 
@@ -203,7 +210,7 @@ impl Table {
         let Description { key, process, .. } = self.descriptions.remove(&ticket)?;
         self.unassigned.remove(&ticket);
         if let Some(process) = process
-            && self.openers.get_mut(&process).is_some_and(|it| it.tickets.remove(&ticket) && it.tickets.is_empty())
+            && self.openers.get_mut(&process).is_some_and(|it| it.remove(&ticket) && it.is_empty())
         {
             self.openers.remove(&process);
         }
@@ -233,6 +240,7 @@ impl Table {
         if self.listers_since.is_none_or(|since| now > since + LISTERS_VALID) {
             (self.listers, self.listers_since) = (HashMap::default(), Some(now));
         }
+        self.watched.retain(|process, _| self.openers.contains_key(process));
         let is_full = self.directories.len() > CACHED_MAX;
         self.directories.retain(|_, it| !it.is_unused() || !is_full && now < it.used_at + CACHED_FOR);
     }

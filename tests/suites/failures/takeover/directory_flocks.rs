@@ -132,6 +132,34 @@ fn a_second_holder_that_has_opened_the_directory_for_a_listing_cannot_write() {
 }
 
 #[test]
+fn a_second_holder_cannot_write_however_late_it_locks_and_wherever_its_descriptor_is() {
+    let pair = pair_with_directory("dirlock-late");
+    let mut first = Program::on(pair.peer.dir());
+    first.succeeds(&[&locking(PLAIN, "EX")]);
+    let write = "os.pwrite(fd('dir/count'), b'0', 0)";
+    let set_ups = [
+        "None",
+        "[os.open('/dev/null', os.O_RDONLY) for _ in range(200)]",
+        "files.update(dir=os.dup2(old := files['dir'], 500)) or os.close(old)",
+        "[os.dup(os.open(at('dir'), flags)) for flags in (os.O_DIRECTORY, os.O_PATH)]",
+    ];
+    for set_up in set_ups {
+        let mut second = Program::on(pair.node.dir());
+        until("the blocker is gone", WAIT_MAX, || {
+            let is_granted = second.eval(&locking(LISTINGS[0], "EX")) == "None";
+            second.succeeds(&[CLOSE]);
+            is_granted
+        });
+        // One expression leaves no time between the permitted write and the one under the lock.
+        let steps = [LISTINGS[0], write, set_up, write, &locking(LISTINGS[0], "EX"), "os.write(fd('dir/count'), b'1')"];
+        second.gets("ENOLCK", &[&format!("[({})]", steps.join("), ("))]);
+    }
+    assert_eq!(fs::read(pair.peer.path("dir/count")).unwrap(), b"0");
+    drop(first);
+    pair.end();
+}
+
+#[test]
 fn a_thread_that_lists_directories_without_o_directory_stops_asking_for_their_locks() {
     let pair = pair_with_directory("dirlock-walker");
     let (mut holder, mut walker) = (Program::on(pair.peer.dir()), Program::on(pair.node.dir()));
