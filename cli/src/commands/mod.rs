@@ -168,6 +168,10 @@ pub(crate) fn main(arguments: Vec<OsString>) -> ExitCode {
     {
         return fuse_mount::daemon::anchor::server::run_as_server(rest).into();
     }
+    if matches!(&arguments[..], [program, only] if program == "lunfs" && only == fuse_mount::daemon::recorder::ARGUMENT)
+    {
+        return fuse_mount::daemon::recorder::run_as_recorder().into();
+    }
     if let Some(status) = crate::systemd::run(&arguments) {
         return status;
     }

@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use cluster::id::NodeId;
 use fs_core::fs::Fs;
 use fs_core::glock::service::{Kind, Name};
 use node::runtime::ClusterHandle;
@@ -70,6 +71,15 @@ pub(super) fn answer(
 pub(super) async fn ask<T: DeserializeOwned>(cluster: &ClusterHandle, inquiry: &Inquiry) -> Vec<(String, Option<T>)> {
     let replies = cluster.inquire(&serde_json::to_vec(inquiry).unwrap_or_default(), REPLY_MAX).await;
     replies.into_iter().map(|(node, reply)| (node, reply.and_then(|it| serde_json::from_slice(&it).ok()))).collect()
+}
+
+/// The reply of one member, if it has sent a valid one in time.
+pub(super) async fn ask_member<T: DeserializeOwned>(
+    cluster: &ClusterHandle,
+    id: NodeId,
+    inquiry: &Inquiry,
+) -> Option<T> {
+    serde_json::from_slice(&cluster.inquire_of(id, &serde_json::to_vec(inquiry).ok()?, REPLY_MAX).await?).ok()
 }
 
 fn paths(fs: &Weak<Fs>, inodes: &BTreeSet<u64>) -> BTreeMap<u64, String> {

@@ -65,8 +65,11 @@ mod priority;
 pub mod proxy;
 mod quota_usage;
 mod recorded_losses;
+#[doc(hidden)]
+pub mod recorder;
 mod restart;
 mod roster;
+mod safeguards;
 mod scrub;
 mod serve;
 pub mod services;

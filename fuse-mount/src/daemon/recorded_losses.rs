@@ -1,24 +1,27 @@
-//! Checks syncs against the losses that only the [fault table](super::faults) still has, because their node has
-//! unmounted or failed since. The table lists paths, and cannot tell that a file has been rewritten. So such a loss
-//! fails syncs of the volume, and fsyncs of commands like sync(1), until it is cleared.
+//! Checks syncs against the losses in the [fault table](super::faults) for which no daemon answers. The table lists
+//! paths, and cannot tell that a file has been rewritten. So such a loss fails syncs of the volume, and fsyncs of
+//! commands like sync(1), until it is cleared.
 
-use std::sync::Weak;
+use std::io;
+use std::sync::{Arc, Weak};
 
+use cluster::area::Area;
 use fs_core::fs::Fs;
 use fs_core::glock::service::{Kind, Name};
 use mounts::faults::shortened;
+use mounts::faults::table::FaultTable;
 use parking_lot::Mutex;
+use tokio::runtime::Handle;
 
-use super::faults::FaultPublisher;
-use crate::control::faults::Report;
 use crate::control::loss::Loss;
 use crate::kernel::FuseNodeId;
 use crate::takeover::SyncCheck;
 
 pub(super) struct RecordedLosses {
-    faults: FaultPublisher,
+    area: Area,
+    runtime: Handle,
     fs: Weak<Fs>,
-    /// The epoch in which the table was last found without such a loss. Only a change of members can add one.
+    /// The epoch in which the table was last found without lost changes.
     clean_in: Mutex<Option<u64>>,
 }
 
@@ -34,26 +37,37 @@ fn covers(loss: &Loss, path: &str, is_new: bool) -> bool {
         || loss.files.iter().any(|file| file.changes && is_related(&file.path))
 }
 
+fn has_changes(loss: &Loss) -> bool {
+    loss.file_count > loss.files.len() || loss.files.iter().any(|file| file.changes)
+}
+
 impl RecordedLosses {
-    pub(super) fn new(faults: FaultPublisher, fs: Weak<Fs>) -> Self {
-        Self { faults, fs, clean_in: Mutex::default() }
+    pub(super) fn new(area: Area, runtime: Handle, fs: &Arc<Fs>) -> Self {
+        Self { area, runtime, fs: Arc::downgrade(fs), clean_in: Mutex::default() }
     }
 
-    /// Whether `check` fails in `epoch`. The reports that are `answered` have a daemon that knows better.
-    pub(super) async fn fail(&self, check: SyncCheck, epoch: u64, answered: impl Fn(&Report) -> bool) -> bool {
-        let is_exempt = matches!(check, SyncCheck::File { includes_path: false, .. });
-        if is_exempt || *self.clean_in.lock() == Some(epoch) {
-            return false;
+    /// The lost changes on record, except those that are in one of `ledgers`. A table without any is read only once in
+    /// the epoch `settled_in`.
+    pub(super) async fn other_than(&self, ledgers: &[u64], settled_in: Option<u64>) -> io::Result<Vec<Loss>> {
+        if settled_in.is_some() && *self.clean_in.lock() == settled_in {
+            return Ok(Vec::new());
         }
-        let faults = self.faults.faults().await;
-        let has_changes = |loss: &Loss| loss.file_count > loss.files.len() || loss.files.iter().any(|it| it.changes);
-        let unanswered = faults.reports.into_iter().filter(|report| !answered(report));
-        let losses: Vec<Loss> = unanswered.filter_map(|report| report.loss).filter(has_changes).collect();
-        if losses.is_empty() {
-            *self.clean_in.lock() = faults.unknown.is_none().then_some(epoch);
-            return false;
+        let area = self.area.clone();
+        // A task, so that an interrupted sync does not drop a read in flight.
+        let table = self.runtime.spawn(async move { FaultTable::read(&area).await }).await?;
+        let losses = Vec::from_iter(table.map_err(io::Error::other)?.into_losses().filter(|(_, it)| has_changes(it)));
+        if !losses.is_empty() || settled_in.is_some() {
+            *self.clean_in.lock() = settled_in.filter(|_| losses.is_empty());
         }
-        let SyncCheck::File { node, is_new, .. } = check else { return true };
+        let others = losses.into_iter().filter(|(ledger, _)| ledger.is_none_or(|ledger| !ledgers.contains(&ledger)));
+        Ok(others.map(|(_, loss)| loss).collect())
+    }
+
+    /// Whether `check` covers one of `losses`.
+    pub(super) fn covers(&self, losses: &[Loss], check: SyncCheck) -> bool {
+        let SyncCheck::File { node, is_new, includes_path: true, .. } = check else {
+            return check == SyncCheck::Volume && !losses.is_empty();
+        };
         let found = self.fs.upgrade().and_then(|fs| fs.path_of_lock(Name { kind: Kind::Inode, number: node }));
         let path = if node == FuseNodeId::ROOT.0 { b"/".to_vec() } else { found.unwrap_or_default() };
         losses.iter().any(|loss| covers(loss, &String::from_utf8_lossy(&path), is_new))

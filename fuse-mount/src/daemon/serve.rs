@@ -23,11 +23,13 @@ use super::plan::{DaemonRole, MountPaths, MountPlan};
 use super::recorded_losses::RecordedLosses;
 use super::registry::{Record, Registration, StandbyMarker, State};
 use super::restart::DaemonRestart;
+use super::safeguards::{Safeguard, Safeguards};
 use super::scrub::ScrubRunner;
 use super::services::MountServices;
 use super::usage::UsageMeter;
 use super::volume::MountedVolume;
 use crate::coherence::CacheMode;
+use crate::error::MountError;
 use crate::guardian::claim::ClaimStore;
 use crate::guardian::link::Message;
 use crate::system::mountinfo::FsId;
@@ -42,6 +44,8 @@ pub(super) struct ActiveMount {
     pub(super) restart: Option<Arc<DaemonRestart>>,
     pub(super) services: Arc<MountServices>,
     pub(super) registration: Option<Registration>,
+    /// Why the mount must be undone; see [`Safeguards`].
+    pub(super) refusal: Option<MountError>,
     socket: Option<ControlSocket>,
     faults: FaultPublisher,
     scrubber: Arc<ScrubRunner>,
@@ -68,12 +72,14 @@ impl ActiveMount {
         }
         // The marker disappears with the old guardian.
         let outage = StandbyMarker::age(fs).unwrap_or_default();
-        let guardian = start_guardian(plan, runtime, volume, attached, claim);
+        let mut safeguards = Safeguards::new(plan);
+        let guardian = start_guardian(plan, runtime, volume, attached, claim, &mut safeguards);
         if let DaemonRole::Successor(takeover) = plan.role {
             takeover.commit();
         }
         if let Some((tracker, locks)) = tracker.as_ref().zip(volume.frontend.locks()) {
             if let Some(node) = &volume.cluster_node {
+                tracker.admits_holders.store(plan.continues_on_loss, std::sync::atomic::Ordering::Relaxed);
                 watch_peers(node, &volume.frontend, tracker, fs);
             }
             runtime.block_on(start_tracking(&volume.fs, tracker, &locks, inheritance));
@@ -116,9 +122,6 @@ impl ActiveMount {
         if let Some(restart) = restart.as_ref() {
             _ = volume.frontend.tracker.set(Arc::downgrade(&restart.tracker));
         }
-        if let Some(cluster_node) = &volume.cluster_node {
-            services.start(cluster_node, &volume.fs, fs, plan);
-        }
         let filesystem = Arc::clone(&volume.fs);
         let device = Arc::clone(&volume.device);
         let sources = FaultSources { fs: filesystem, device, cluster: volume.cluster(), tracker: tracker.clone() };
@@ -131,12 +134,20 @@ impl ActiveMount {
         if let Some(cluster) = volume.cluster() {
             super::inquiries::answer(&cluster, &volume.fs, tracker.as_ref(), lock_lister.clone(), usage.clone());
             if let Some(tracker) = tracker.as_ref().filter(|_| volume.mode.is_shared()) {
-                let recorded = RecordedLosses::new(faults.clone(), Arc::downgrade(&volume.fs));
+                let recorded = RecordedLosses::new(cluster.area(), runtime.handle().clone(), &volume.fs);
                 super::peer_losses::follow(cluster, tracker, recorded);
             }
         }
-        let registration = register(fs, &plan.paths, volume.fs.uuid());
-        let socket = registration.as_ref().and_then(|registration| {
+        let record = Record::of_this(&plan.paths.device, &plan.paths.target, plan.paths.is_shareable, volume.fs.uuid());
+        let registration = safeguards.require(Safeguard::Record, Registration::new(fs, &record));
+        let mut socket = registration
+            .as_ref()
+            .and_then(|it| safeguards.require(Safeguard::Socket, ControlSocket::bind(&it.socket())));
+        let refusal = safeguards.refusal;
+        if let Some(cluster_node) = volume.cluster_node.as_ref().filter(|_| refusal.is_none()) {
+            services.start(cluster_node, &volume.fs, fs, plan);
+        }
+        if let Some(socket) = &mut socket {
             let server = ControlServer {
                 fs: Arc::clone(&volume.fs),
                 cache: Arc::clone(&volume.frontend.cache),
@@ -162,12 +173,13 @@ impl ActiveMount {
                 runner_file: events.map(|events| events.runner_file.clone()),
                 guardian: guardian.as_ref().map(Arc::downgrade).unwrap_or_default(),
             };
-            listen(registration, server)
-        });
-        if socket.is_none() {
+            runtime.spawn(socket.serve(server));
+        } else if refusal.is_none() {
             super::superblock::on_missing_socket(&volume.fs, plan);
         }
-        log_start(plan, fs, inheritance);
+        if refusal.is_none() {
+            log_start(plan, fs, inheritance);
+        }
         let mount_watch_task =
             runtime.spawn(watch(Arc::clone(&volume.fs), fs, attached.mount_id, Arc::clone(&mount_watch)));
         Self {
@@ -177,6 +189,7 @@ impl ActiveMount {
             restart,
             services,
             registration,
+            refusal,
             socket,
             faults,
             scrubber,
@@ -207,13 +220,14 @@ impl ActiveMount {
     }
 }
 
-/// Starts the guardian of a cluster member. Without one, the mount works until the daemon dies.
+/// Starts the guardian of a cluster member.
 fn start_guardian(
     plan: &MountPlan<'_>,
     runtime: &Runtime,
     volume: &MountedVolume,
     attached: &Attached,
     claim: ExclusiveOpen,
+    safeguards: &mut Safeguards<'_>,
 ) -> Option<Arc<GuardianHandle>> {
     let heartbeat = Box::new(volume.cluster_node.as_ref()?.guardian_heartbeat(|until, lease, dead_after| {
         let heartbeat = Message::Heartbeat(until.0, u64::from(lease.as_ms()) * 1000, dead_after.span().0);
@@ -229,41 +243,19 @@ fn start_guardian(
     }
     let kernel = attached.session.notifier()?;
     let ledger = attached.ledger.clone()?;
-    if let Err(error) = connection::make_visible(attached.fs) {
-        // A guardian would keep the connection of a dead daemon open, and could not abort it.
-        tracing::error!(%error, "cannot start the guardian process: /sys/fs/fuse/connections is unavailable; the mount will not outlive its daemon. Mount fusectl there and mount the volume again");
-        return None;
-    }
+    // Without fusectl, a guardian would keep the connection of a dead daemon open, and could not abort it.
+    safeguards.require(Safeguard::Fusectl, connection::make_visible(attached.fs))?;
     let link = Mutex::default();
     let cache_note = Arc::clone(&volume.cache_note);
     let fs = attached.fs;
     let working_dir = plan.working_dir.clone();
     let has_successors = !plan.options.foreground && !plan.options.single;
     let claim = has_successors.then(|| ClaimStore::new(claim)).transpose();
-    claim
-        .and_then(|claim| {
-            GuardianHandle { link, cache_note, claim, ledger, heartbeat, kernel, fs, working_dir }.start(runtime)
-        })
-        .inspect_err(
-            |error| tracing::error!(%error, "cannot start the guardian process; the mount will not outlive its daemon"),
-        )
-        .ok()
-}
-
-/// Registers the daemon in /run/lunfs. If that fails, the mount works, but commands do not find it and umount(8) does
-/// not wait for it.
-fn register(fs: FsId, paths: &MountPaths, volume: [u8; 16]) -> Option<Registration> {
-    Registration::new(fs, &Record::of_this(&paths.device, &paths.target, paths.is_shareable, volume))
-        .inspect_err(
-            |error| tracing::warn!(%error, "cannot write to /run/lunfs; lunfs commands will not find this mount, and umount may return before all data is on disk"),
-        )
-        .ok()
-}
-
-/// Opens the control socket. If that fails, the mount works, but commands cannot reach it.
-fn listen(registration: &Registration, server: ControlServer) -> Option<ControlSocket> {
-    let listening = ControlSocket::bind(&registration.socket());
-    let mut socket = listening.inspect_err(|error| tracing::warn!(%error, "cannot create the control socket; lunfs commands will not reach this mount")).ok()?;
-    tokio::spawn(socket.serve(server));
-    Some(socket)
+    // Programs wait for a daemon that replaces another one, and it continues in any case.
+    let awaits_start = matches!(plan.role, DaemonRole::First);
+    let started = claim.and_then(|claim| {
+        GuardianHandle { link, cache_note, claim, ledger, heartbeat, kernel, fs, working_dir }
+            .start(runtime, awaits_start)
+    });
+    safeguards.require(Safeguard::Guardian, started)
 }

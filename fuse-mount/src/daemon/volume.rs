@@ -167,6 +167,9 @@ async fn join(
     if let (Some(cluster_node), Some((lease, dead_after))) = (&cluster_node, plan.times) {
         cluster_node.set_times(lease, dead_after);
     }
+    if let (Some(cluster_node), DaemonRole::Successor(takeover)) = (&cluster_node, plan.role) {
+        super::recorder::record_as_member(&cluster_node.cluster_handle(), &takeover.ledger, target).await;
+    }
     Ok(cluster_node)
 }
 

@@ -21,6 +21,7 @@ use rustix::process::{Pid, Signal};
 use support::proc::{self, Stat};
 
 use super::link::{CacheNote, DESCRIPTORS, Message, WORKING_DIR};
+use super::loss_record::LossRecorder;
 use super::machine::{Action, Backoff, Ending, Guardian, GuardianEvent};
 use super::successor::{self, GO, READY, STOPPED};
 use super::unmount::UnmountWatch;
@@ -53,6 +54,10 @@ pub(crate) struct GuardianDriver<'a> {
     mount_point: &'a Path,
     replaces_daemon: bool,
     is_single: bool,
+    node_name: String,
+    /// The daemon has died, hung or been evicted.
+    has_failed: bool,
+    recorder: Option<LossRecorder>,
     working_dir: PathBuf,
     fs: FsId,
     kernel: Notifier,
@@ -96,11 +101,14 @@ impl<'a> GuardianDriver<'a> {
         let notes = Notes::of(pid);
         let fs = connection::with_number(number);
         notes.guard()?;
-        Ok(Self {
+        let driver = Self {
             device,
             mount_point,
             replaces_daemon: !options.foreground && !options.single,
             is_single: options.single,
+            node_name: options.identity.node_name(),
+            has_failed: false,
+            recorder: None,
             working_dir: std::env::var_os(WORKING_DIR).unwrap_or_else(|| "/".into()).into(),
             fs,
             unmount: UnmountWatch::start(kernel.clone(), fs)?,
@@ -117,7 +125,8 @@ impl<'a> GuardianDriver<'a> {
             standby_marker: None,
             awaited: Awaited::Nothing,
             events: VecDeque::new(),
-        })
+        };
+        open()?.write_all(b"\n").map(|()| driver)
     }
 
     /// Returns when the volume is unmounted, or a new daemon has a guardian of its own.
@@ -147,6 +156,12 @@ impl<'a> GuardianDriver<'a> {
                     self.events.extend(result);
                 }
             }
+        }
+        // Without a successor, this is the last chance to use a disk that has returned.
+        if let Some(recorder) = &mut self.recorder
+            && self.ledger.get(HeaderField::Owner) == u64::from(self.pid)
+        {
+            recorder.attempt();
         }
     }
 
@@ -200,6 +215,7 @@ impl<'a> GuardianDriver<'a> {
         if self.ledger.get(HeaderField::Owner) != u64::from(self.pid) {
             return GuardianEvent::Ended(Ending::Unmounted);
         }
+        self.has_failed = ending.is_abrupt() || ending == Ending::Evicted;
         if ending.is_abrupt() {
             let device = self.device.display();
             let mount_point = self.mount_point.display();
@@ -267,7 +283,10 @@ impl<'a> GuardianDriver<'a> {
             Action::LeaveUnconfirmed => {
                 tracing::warn!(%mount_point, inodes = self.pending.len(), "cannot confirm that the kernel has dropped its caches; peers on this host wait for the cache timeouts. With -o single, programs may see stale data until the volume is unmounted");
             }
-            Action::ReleasePeers => self.notes = None,
+            Action::ReleasePeers => {
+                self.record_loss();
+                self.notes = None;
+            }
             Action::AwaitExit => self.awaited = Awaited::OldDaemon,
             Action::Start(backoff) => match self.start_successor(backoff) {
                 Ok((child, socket)) => self.awaited = Awaited::Successor(child, Some(socket)),
@@ -348,6 +367,14 @@ impl<'a> GuardianDriver<'a> {
             && let Some(marker) = &self.standby_marker
         {
             marker.note_loss();
+        }
+    }
+
+    /// A mount without successors is one of a debugger, or has no peers.
+    fn record_loss(&mut self) {
+        if self.has_failed && self.replaces_daemon {
+            self.recorder = LossRecorder::of(&self.ledger, self.fs, &self.node_name);
+            self.recorder.iter_mut().for_each(LossRecorder::attempt);
         }
     }
 

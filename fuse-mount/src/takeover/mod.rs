@@ -31,4 +31,4 @@ pub(crate) use service::{
     TrackerHost, UnsyncedState,
 };
 pub(crate) use standby::ConnectionStandby;
-pub(crate) use tracker::{Inventory, Tracker, listed_inodes};
+pub(crate) use tracker::{Inventory, Tracker, listed_inodes, unsettled_loss};

@@ -71,10 +71,15 @@ pub(crate) trait SurvivorLocks: Send + Sync {
 }
 
 /// The content that a sync covers. Its JSON is sent to peers.
-#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum SyncCheck {
     Volume,
+    /// The fsync of a program that changes the file, and may have recovered it.
+    Writer {
+        node: u64,
+        generation: u64,
+    },
     /// `includes_path`: the sync also vouches for the names that have led to the file. `is_new`: the asking
     /// daemon has created it.
     File {
@@ -98,6 +103,11 @@ pub(crate) enum Rewrite {
         dir: u64,
         name_hash: u64,
     },
+    /// A change after the fsync of a writer has failed. It satisfies only writers.
+    Recovered {
+        node: u64,
+        generation: u64,
+    },
 }
 
 /// The changes that other nodes have lost.
@@ -118,8 +128,8 @@ pub(crate) trait TrackedService: Send + Sync {
     /// Drops the reference that [`TrackedService::adopt`] has taken.
     fn release(&self, node: FuseNodeId);
 
-    /// Reports that a write through the page cache fails without reaching the service.
-    fn write_refused(&self, node: FuseNodeId, range: Range<u64>);
+    /// Invalidates cached pages in the background, as after a write through them that has not reached the service.
+    fn discard_pages(&self, node: FuseNodeId, range: Range<u64>);
 
     fn unsynced(&self, node: FuseNodeId) -> UnsyncedState;
 

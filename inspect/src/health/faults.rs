@@ -70,7 +70,10 @@ fn corruption(faults: &Faults, device: &str) -> Description {
 fn lost(report: &Report, loss: &Loss, place: &str) -> Description {
     let node = subject(&report.node);
     let time = time(loss.time_s);
-    let detail = if loss.file_count == 0 {
+    let detail = if loss.is_of_peer {
+        let files = counted(loss.file_count, "mapped file", "mapped files");
+        format!("{node} revoked {files} and their locks at {time}, because a failed node may have lost stores to them.")
+    } else if loss.file_count == 0 {
         format!(
             "{node} may have lost changes or locks of any file that it had open at {time}, in a daemon failure or a \
              revert of its machine to a snapshot. Its log has the cause."
@@ -89,10 +92,19 @@ fn lost(report: &Report, loss: &Loss, place: &str) -> Description {
         };
     }
     let there = if report.is_local { String::new() } else { format!(" on {}", report.node) };
-    let processes = counted(loss.process_count, "process", "processes");
+    let stop = match loss.process_count {
+        // The refusal outlasts its last process by a moment, and for as long as one that /proc hides has a file open.
+        0 => "If this lasts, stop the containers and loop devices that use the volume,".to_owned(),
+        count => format!("Stop the processes to restart ({}), shells too,", counted(count, "process", "processes")),
+    };
     let has_lost_lock = loss.files.iter().any(|file| file.locks);
-    let of_all =
-        if has_lost_lock { " While the holder of a lost lock runs, it refuses those of all programs." } else { "" };
+    let of_all = if loss.is_of_peer {
+        " Until they have closed those files, no program of the node can map or write them."
+    } else if has_lost_lock {
+        " While the holder of a lost lock runs, it refuses those of all programs."
+    } else {
+        ""
+    };
     Description {
         health: Health::Degraded,
         summary: format!("{} refuses changes after a loss", lowercase_first(&node)),
@@ -100,8 +112,8 @@ fn lost(report: &Report, loss: &Loss, place: &str) -> Description {
             "{detail} It refuses changes from the programs that lost them, and those files fail for them with EIO.{of_all}"
         ),
         remedy: format!(
-            "Stop the processes to restart ({processes}), shells too, and start the programs again. To end the \
-             refusal while they run, at the risk that they corrupt their data, run{there}: lunfs clear {}",
+            "{stop} and start the programs again. To end the refusal while they run, at the risk that they corrupt \
+             their data, run{there}: lunfs clear {}",
             if report.is_local { place.to_owned() } else { support::shell::word(report.mounted_on.as_ref()) }
         ),
         is_urgent: true,

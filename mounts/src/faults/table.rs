@@ -3,11 +3,15 @@
 //! No lock protects the table, because it must work while the cluster is blocked. Instead, each version of a record has
 //! a serial number, and clearing leaves that number behind. A daemon rereads its record: if it finds its number without
 //! a report, the operator has cleared it, and if it finds anything else, it has lost a race and publishes again.
+//!
+//! A mount whose daemon has failed with changes has a second, *provisional* record, until its next daemon has published
+//! that loss.
 
 use block::device::DeviceError;
 use cluster::area::Area;
 use cluster::area::faults::{CONTENT_BYTES_MAX, RECORD_COUNT};
 use control::faults::Report;
+use control::loss::Loss;
 use serde::{Deserialize, Serialize};
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -15,9 +19,17 @@ pub struct Record {
     pub serial: u64,
     /// `None` if the record is unused or cleared.
     pub report: Option<Report>,
+    /// The ID of a ledger that has the report's whole loss, so that its daemon can answer for it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub ledger: Option<u64>,
 }
 
 impl Record {
+    /// The record of a loss that no daemon has reported yet. Its serial number is the ID of its ledger.
+    pub const fn provisional(ledger: u64, report: Report) -> Self {
+        Self { serial: ledger, report: Some(report), ledger: Some(ledger) }
+    }
+
     fn decode(content: &[u8]) -> Self {
         serde_json::from_slice(content).unwrap_or_default()
     }
@@ -54,6 +66,36 @@ impl FaultTable {
         self.0.get(usize::from(index)).map_or(0, |record| record.serial)
     }
 
+    /// See [`Record::ledger`].
+    pub fn ledger(&self, index: u8) -> Option<u64> {
+        self.0.get(usize::from(index))?.ledger
+    }
+
+    /// The index of the provisional record of `ledger`.
+    pub fn provisional_of(&self, ledger: u64) -> Option<u8> {
+        (0..RECORD_COUNT).find(|index| self.serial(*index) == ledger && !self.is_free(*index))
+    }
+
+    /// Stores a provisional record, in place of an earlier one of its ledger. If the table is full, its reports keep
+    /// every node from being healthy until they are cleared.
+    pub async fn add_provisional(area: &Area, record: Record) -> Result<(), DeviceError> {
+        let mut table = Self::read(area).await?;
+        match table.provisional_of(record.serial).or_else(|| table.free(record.serial.to_le_bytes()[0])) {
+            Some(index) => table.write(area, index, record).await,
+            None => Ok(()),
+        }
+    }
+
+    /// Removes the report of a record, and leaves its serial number.
+    pub async fn remove(&mut self, area: &Area, index: u8) -> Result<(), DeviceError> {
+        self.write(area, index, Record { serial: self.serial(index), ..Record::default() }).await
+    }
+
+    /// The losses, each with its [ledger](Record::ledger).
+    pub fn into_losses(self) -> impl Iterator<Item = (Option<u64>, Loss)> {
+        self.0.into_iter().filter_map(|record| Some((record.ledger, record.report?.loss?)))
+    }
+
     pub fn is_free(&self, index: u8) -> bool {
         self.0.get(usize::from(index)).is_some_and(|record| record.report.is_none())
     }
@@ -78,7 +120,7 @@ impl FaultTable {
     pub async fn clear(&mut self, area: &Area, live: &[String], cleared: &mut Vec<Report>) -> Result<(), DeviceError> {
         let reports: Vec<_> = self.reports(live).filter(|(_, report)| !report.is_refusing()).collect();
         for (index, report) in reports {
-            self.write(area, index, Record { serial: self.serial(index), report: None }).await?;
+            self.remove(area, index).await?;
             cleared.push(report);
         }
         Ok(())
@@ -92,7 +134,7 @@ mod tests {
 
     use super::*;
     use crate::faults::shortened;
-    use control::loss::{Loss, LostFile};
+    use control::loss::LostFile;
 
     proptest! {
         #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), cases: 64, ..ProptestConfig::default() })]
@@ -105,7 +147,7 @@ mod tests {
             let file = |path: &String| LostFile { path: shortened(path), changes: true, locks: false };
             let loss = Loss { files: paths.iter().map(file).collect(), file_count: paths.len(), ..Loss::default() };
             let report = Report { loss: Some(loss.clone()), ..Report::default() };
-            let mut content = Record { serial: u64::MAX, report: Some(report) }.encode();
+            let mut content = Record::provisional(u64::MAX, report).encode();
             prop_assert!(content.len() <= CONTENT_BYTES_MAX);
             let stored = Record::decode(&content).report.unwrap().loss.unwrap();
             prop_assert!(!stored.files.is_empty() && loss.files.starts_with(&stored.files));

@@ -165,7 +165,7 @@ impl ClusterNode {
             none if none.is_empty() => Interfaces::read().choice(0),
             given => given.clone(),
         };
-        let name = identity.name.clone().unwrap_or_else(host_name);
+        let name = identity.node_name();
         let settings = Settings {
             area: area.clone(),
             name,
@@ -290,6 +290,14 @@ fn check_private_layers(member: &Member) -> Result<(), MountError> {
     let others = nodes.iter().filter(|peer| peer.is_heard && own.person.cannot_share_with(&peer.person));
     let names: Vec<&str> = others.map(|peer| peer.person.name.as_str()).collect();
     if names.is_empty() { Ok(()) } else { Err(MountError::PrivateLayer { nodes: names.join(", ") }) }
+}
+
+impl Identity {
+    /// The name under which the node joins.
+    #[must_use]
+    pub fn node_name(&self) -> String {
+        self.name.clone().unwrap_or_else(host_name)
+    }
 }
 
 fn host_name() -> String {

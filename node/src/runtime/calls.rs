@@ -3,14 +3,14 @@
 //! A message consists of the filesystem's bytes, a tag (u64, little-endian) and the type of the frame.
 //!
 //! An *inquiry* is a call for the operator's commands. The frontend answers it from memory, so the reply does not wait
-//! for the filesystem.
+//! for the filesystem. A node that is still mounting sends an empty reply.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use cluster::epoch::Epoch;
-use cluster::id::Tick;
+use cluster::id::{NodeId, Tick};
 use fs_core::format::log::Writer;
 use fs_core::glock::calls::{CallChannel, Delivery, Holder, IncomingCall, MESSAGE_BYTES_MAX, Members, Session};
 use fs_core::glock::service::Name;
@@ -114,8 +114,9 @@ impl Calls {
             return;
         }
         let call = PeerCall { member: member.downgrade(), session, tag, request: bytes.to_vec() };
-        if let (Some(&INQUIRY), Some(handler)) = (bytes.first(), self.inquiry_handler.get().cloned()) {
+        if bytes.first() == Some(&INQUIRY) {
             drop(state);
+            let Some(handler) = self.inquiry_handler.get().cloned() else { return call.reply(&[]) };
             // A task, because the handler inspects the member.
             return member
                 .clock()
@@ -205,17 +206,20 @@ impl ClusterHandle {
     /// it is silent for `limit`, has failed, or runs a release before 0.4.0.
     pub async fn inquire(&self, request: &[u8], limit: Duration) -> Vec<(String, Option<Vec<u8>>)> {
         let (_, present, Some(own)) = self.present() else { return Vec::new() };
-        let request = [&[INQUIRY], request].concat();
-        let ask = async |peer: Writer| {
-            self.member.inspect(|node| node.locks()?.serves_calls(node_of(peer))).filter(|serves| *serves)?;
-            let call = self.core.locks.calls.call(&self.member, Session::new(writer(own), peer), None, &request);
-            match self.core.clock.timeout(limit, call).await? {
-                Delivery::Reply(reply) => Some(reply),
-                _ => None,
-            }
-        };
         let peers = present.into_iter().filter(|it| it.node != own);
-        join_all(peers.map(async |peer| (peer.name, ask(writer(peer.node)).await))).await
+        join_all(peers.map(async |peer| (peer.name, self.inquire_of(peer.node, request, limit).await))).await
+    }
+
+    /// As [`ClusterHandle::inquire`], for one peer.
+    pub async fn inquire_of(&self, peer: NodeId, request: &[u8], limit: Duration) -> Option<Vec<u8>> {
+        let (own, peer) = (self.member.inspect(|node| node.membership().member())?, writer(peer));
+        self.member.inspect(|node| node.locks()?.serves_calls(node_of(peer))).filter(|serves| *serves)?;
+        let request = [&[INQUIRY], request].concat();
+        let call = self.core.locks.calls.call(&self.member, Session::new(writer(own), peer), None, &request);
+        match self.core.clock.timeout(limit, call).await? {
+            Delivery::Reply(reply) => Some(reply),
+            _ => None,
+        }
     }
 }
 

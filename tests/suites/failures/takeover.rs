@@ -26,6 +26,7 @@ use serde_json::Value;
 mod directory_flocks;
 mod losses;
 mod program;
+mod peer_syncs;
 mod survivors;
 
 const WAIT_MAX: Duration = Duration::from_secs(120);

@@ -62,6 +62,8 @@ pub(crate) struct FaultPublisher {
 struct Shared {
     sources: FaultSources,
     mounted_on: String,
+    /// The ID of the tracker's ledger.
+    ledger: Option<u64>,
     own: Mutex<OwnFaults>,
     /// The faults that were last read from the disk, without this mount's record.
     others: Mutex<Faults>,
@@ -81,7 +83,8 @@ impl FaultPublisher {
         let note = area.as_ref().and_then(PauseNote::read);
         let own = Mutex::new(OwnFaults::after_pause(note));
         let others = Mutex::default();
-        let shared = Arc::new(Shared { sources, mounted_on: shortened(&mounted_on), own, others });
+        let ledger = sources.tracker.as_ref().map(|tracker| tracker.ledger().id());
+        let shared = Arc::new(Shared { sources, mounted_on: shortened(&mounted_on), ledger, own, others });
         let (requests, received) = mpsc::channel(REQUESTS_MAX);
         let task = FaultTask { shared: Arc::clone(&shared), area, note, published: None, logged: Report::default() };
         Self { shared, requests, note, task: runtime.spawn(task.run(received)).abort_handle() }
@@ -286,10 +289,15 @@ impl FaultTask {
         self.check_own_record(&table, &member_ids).await;
         let written = self.publish(&area, &mut table).await;
         let own = self.published.as_ref().map(|published| published.index);
-        let other_reports =
-            table.reports(&member_ids).filter(|(index, _)| Some(*index) != own).map(|(_, report)| report);
-        self.shared.others.lock().reports = other_reports.collect();
-        written
+        let provisional = self.shared.ledger.and_then(|ledger| table.provisional_of(ledger));
+        let other_reports = table.reports(&member_ids).filter(|(index, _)| ![own, provisional].contains(&Some(*index)));
+        self.shared.others.lock().reports = other_reports.map(|(_, report)| report).collect();
+        written?;
+        // In a full table, the provisional record is the only one.
+        match provisional.filter(|_| own.is_some() || self.shared.current_report().is_empty()) {
+            Some(index) => table.remove(&area, index).await,
+            None => Ok(()),
+        }
     }
 
     /// Detects that this mount's record was cleared or overwritten. Without a record, takes over that of an earlier
@@ -311,8 +319,12 @@ impl FaultTask {
                     (&report.node, &report.mounted_on) == (&own.node, &own.mounted_on)
                         && (report.id == own.id || !member_ids.contains(&report.id))
                 };
-                if let Some((index, report)) = table.reports(member_ids).find(|(_, report)| is_earlier(report)) {
-                    self.shared.own.lock().inherit(report.clone());
+                let ledger = self.shared.ledger;
+                let mut reports = table.reports(member_ids).filter(|(index, _)| Some(table.serial(*index)) != ledger);
+                if let Some((index, report)) = reports.find(|(_, report)| is_earlier(report)) {
+                    // The tracker has the loss of its own ledger.
+                    let loss = report.loss.clone().filter(|_| ledger.is_none() || table.ledger(index) != ledger);
+                    self.shared.own.lock().inherit(Report { loss, ..report.clone() });
                     self.logged = report.clone();
                     self.published = Some(Published { index, serial: table.serial(index), report });
                 }
@@ -332,7 +344,8 @@ impl FaultTask {
         };
         let Some(index) = index else { return Ok(()) };
         let report = Some(report).filter(|report| !report.is_empty());
-        table.write(area, index, Record { serial, report: report.clone() }).await?;
+        let ledger = self.shared.ledger.filter(|_| !self.shared.own.lock().has_inherited_loss());
+        table.write(area, index, Record { serial, report: report.clone(), ledger }).await?;
         self.published = report.map(|report| Published { index, serial, report });
         Ok(())
     }

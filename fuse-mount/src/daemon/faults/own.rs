@@ -64,6 +64,11 @@ impl OwnFaults {
         self.earlier = earlier;
     }
 
+    /// Whether the report has a loss that the tracker does not know.
+    pub(super) const fn has_inherited_loss(&self) -> bool {
+        self.earlier.loss.is_some()
+    }
+
     /// The report, without the node's identity.
     pub(super) fn report(&self) -> Report {
         let loss = match (self.loss.clone(), &self.earlier.loss) {
@@ -75,6 +80,7 @@ impl OwnFaults {
                     }
                 }
                 loss.file_count = loss.file_count.max(earlier.file_count);
+                loss.is_of_peer = false;
                 Some(loss)
             }
             (loss, earlier) => loss.or_else(|| earlier.clone()),

@@ -19,6 +19,7 @@ mod dentries;
 mod requests;
 
 use std::fs::File;
+use std::hash::{BuildHasher, RandomState};
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::fs::FileExt;
@@ -30,6 +31,7 @@ use node::runtime::Durable;
 use parking_lot::Mutex;
 use rustix::fs::{MemfdFlags, Mode, OFlags, memfd_create};
 use rustix::mm::{MapFlags, ProtFlags};
+use rustix::mount::{FsMountFlags, FsOpenFlags, MountAttrFlags, fsconfig_create, fsmount, fsopen};
 
 pub(crate) use dentries::{DentryStore, StoredDentry};
 pub(super) use requests::{RequestSlot, state};
@@ -89,6 +91,8 @@ pub(crate) enum HeaderField {
     Durable,
     /// The PID of a new daemon whose mount waits for a peer to replay a journal; otherwise 0.
     AwaitsReplay = Self::Durable as isize + 5,
+    /// See [`Ledger::id`]; 0 before its first use.
+    Id,
 }
 
 /// The kinds of records.
@@ -231,8 +235,22 @@ impl Ledger {
     /// Those of memfd_create(2) and mmap(2).
     pub(crate) fn create() -> io::Result<Self> {
         let create = |name| memfd_create(name, MemfdFlags::CLOEXEC).map(File::from);
-        let file = create("lunfs-ledger")?;
-        let spill = create("lunfs-spill")?;
+        Self::create_in([create("lunfs-ledger")?, create("lunfs-spill")?])
+    }
+
+    /// As [`Ledger::create`], in memory that the kernel never writes to swap, because requests contain file content.
+    /// mlockall(2) would not do: no process maps the spill file, and a daemon's locks end with it.
+    ///
+    /// # Errors
+    /// As [`Ledger::create`].
+    pub(crate) fn create_unswappable() -> io::Result<Self> {
+        files_in_ramfs().and_then(Self::create_in).or_else(|error| {
+            tracing::warn!(%error, "cannot mount a ramfs; the data of requests that wait for a new daemon can reach swap");
+            Self::create()
+        })
+    }
+
+    fn create_in([file, spill]: [File; 2]) -> io::Result<Self> {
         let ledger = Self { header: append_chunk(&file, 0)?, file, spill, pools: Mutex::default() };
         ledger.set(HeaderField::Version, VERSION);
         ledger.set(HeaderField::ExtendedUntil, 1);
@@ -336,6 +354,14 @@ impl Ledger {
 
     pub(crate) fn set(&self, field: HeaderField, value: u64) {
         self.header.set(field as usize, value);
+    }
+
+    /// A random number that identifies the ledger, and thus one mount with all its daemons, in the fault table.
+    pub(crate) fn id(&self) -> u64 {
+        if self.get(HeaderField::Id) == 0 {
+            self.set(HeaderField::Id, RandomState::new().hash_one(()).max(1));
+        }
+        self.get(HeaderField::Id)
     }
 
     /// Whether every record is in shared memory, so that another process can continue the connection.
@@ -470,6 +496,16 @@ impl Pools {
     fn records(&self, table: LedgerTable) -> impl Iterator<Item = LedgerRecord> {
         self.chunks.iter().filter(move |chunk| chunk.get(0) == table.tag()).flat_map(move |chunk| chunk.split(table))
     }
+}
+
+/// Two empty files on a ramfs that is attached to no directory, and ends with their last descriptor.
+fn files_in_ramfs() -> io::Result<[File; 2]> {
+    let context = fsopen("ramfs", FsOpenFlags::FSOPEN_CLOEXEC)?;
+    fsconfig_create(&context)?;
+    let root = fsmount(&context, FsMountFlags::FSMOUNT_CLOEXEC, MountAttrFlags::empty())?;
+    let flags = OFlags::CREATE | OFlags::RDWR | OFlags::CLOEXEC;
+    let create = |name| rustix::fs::openat(&root, name, flags, Mode::RUSR | Mode::WUSR).map(File::from);
+    Ok([create("lunfs-ledger")?, create("lunfs-spill")?])
 }
 
 /// Reads `len` bytes, and allocates no more than the file has.

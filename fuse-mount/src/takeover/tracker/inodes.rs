@@ -6,6 +6,7 @@
 
 use std::collections::{BTreeSet, HashSet};
 use std::sync::Arc;
+use std::time::Duration;
 
 use fs_core::types::fast::{HashMap, make_room, shrink};
 
@@ -25,7 +26,9 @@ mod inheritance;
 pub(super) mod inventory;
 mod open_directories;
 mod refused_handles;
+mod revoked_mappings;
 mod sync_errors;
+pub(super) mod unsettled;
 
 /// The bits of a node ID that hold the inode number. No disk has more blocks.
 const NUMBER_BITS: u32 = 55;
@@ -74,11 +77,13 @@ const AT_LOSS: u64 = 64;
 const CLEARED: u64 = 128;
 /// Handle flag: it has lost a file lock, so every program of the node is refused.
 const LOST_LOCK: u64 = 256;
-/// Handle flag: it has tested a file lock, or has requested an exclusive one.
+/// Handle flag: it has tested a file lock or has requested an exclusive one, and has been granted none since.
 const TESTED: u64 = 512;
 /// Handle flags of a directory: its [style](crate::takeover::OpenStyle). Releases before 0.6.0 set neither.
 const LISTING: u64 = 1024;
 const KEEPER: u64 = 2048;
+/// Handle flag: a peer's failure has revoked it, and its [holder](super::holders) is refused.
+const REVOKED_MAPPING: u64 = 4096;
 
 /// Removes the tag of an alias. The result is the node ID by which the service knows the inode.
 pub(super) const fn untagged(id: FuseNodeId) -> FuseNodeId {
@@ -132,6 +137,8 @@ struct Handle {
     record: LedgerRecord,
     /// The IDs of the program that can map the file through it.
     mapper: Vec<LedgerRecord>,
+    /// The time of the test of [`TESTED`]; zero if an earlier daemon has served it.
+    tested_at: Duration,
 }
 
 /// A new handle whose reply is about to be sent.
@@ -145,6 +152,10 @@ impl Opening {
 }
 
 impl Handle {
+    const fn new(record: LedgerRecord, mapper: Vec<LedgerRecord>) -> Self {
+        Self { record, mapper, tested_at: Duration::ZERO }
+    }
+
     fn has(&self, flags: u64) -> bool {
         self.record.get(FLAGS) & flags != 0
     }
@@ -249,6 +260,8 @@ pub(super) struct Inodes {
     unsynced: HashSet<FuseNodeId>,
     /// The handles with [`LOST_LOCK`].
     lost_locks: HashSet<u64>,
+    /// The handles with [`REVOKED_MAPPING`].
+    revoked_mappings: BTreeSet<u64>,
     locks: RecordedLocks,
     sync_errors: sync_errors::SyncErrors,
     pub(super) changes: Changes,
@@ -436,11 +449,6 @@ impl Inodes {
         self.losses.is_refusing() && self.inodes.get(&id).map(Box::as_ref).is_some_and(is_lost)
     }
 
-    /// Whether any daemon of this mount has found a loss.
-    pub(super) fn has_lost(&self) -> bool {
-        self.ledger.get(HeaderField::LossIncarnation) != 0
-    }
-
     /// Records whether the last direct write of a handle was refused. Returns the previous state.
     pub(super) fn set_refused(&self, handle: u64, is_refused: bool) -> bool {
         let Some(changed) = self.handles.get(&handle).filter(|handle| handle.has(REFUSED) != is_refused) else {
@@ -525,7 +533,7 @@ impl Inodes {
         let mapper =
             mapper.map(|it| authors::record_all(&self.ledger, it, authors::MAPPER, handle)).unwrap_or_default();
         let record = self.ledger.insert(LedgerTable::Handles, &[handle, flags, id.0, process]);
-        self.insert_handle(Handle { record, mapper });
+        self.insert_handle(Handle::new(record, mapper));
         Opening(record)
     }
 
@@ -537,6 +545,9 @@ impl Inodes {
         }
         if handle.has(LOST_LOCK) {
             self.lost_locks.insert(number);
+        }
+        if handle.has(REVOKED_MAPPING) {
+            self.revoked_mappings.insert(number);
         }
         self.handles.insert(number, handle);
     }
@@ -556,6 +567,7 @@ impl Inodes {
             }
         }
         self.lost_locks.remove(&number);
+        self.revoked_mappings.remove(&number);
         self.ledger.free(LedgerTable::Handles, handle.record);
         self.ledger.free_all(LedgerTable::Processes, handle.mapper);
         true
@@ -593,15 +605,24 @@ impl Inodes {
         self.locks.handles(id).next().is_some()
     }
 
-    /// Records that a request through the handle is about to reveal whether another process has a lock.
-    pub(super) fn note_test(&self, number: u64) {
-        if let Some(handle) = self.handles.get(&number) {
+    /// Records that a request through the handle is about to reveal whether another process has a lock. The test of a
+    /// handle that is locked itself does not count: its process has attached already.
+    pub(super) fn note_test(&mut self, number: u64, now: Duration) {
+        if let Some(handle) = self.handles.get_mut(&number).filter(|handle| !handle.has(LOCKED)) {
             handle.record.mark(FLAGS, TESTED, true);
+            handle.tested_at = now;
         }
     }
 
-    pub(super) fn has_tested(&self, number: u64) -> bool {
-        self.handles.get(&number).is_some_and(|handle| handle.has(TESTED))
+    /// When the handle has made a test that no lock has followed. Ends that test.
+    pub(super) fn take_test(&self, number: u64) -> Option<Duration> {
+        let handle = self.handles.get(&number).filter(|handle| handle.has(TESTED))?;
+        handle.record.mark(FLAGS, TESTED, false);
+        Some(handle.tested_at)
+    }
+
+    pub(super) fn has_test_before(&self, time: Duration) -> bool {
+        self.handles.values().any(|handle| handle.has(TESTED) && handle.tested_at < time)
     }
 
     /// Revokes the handles that hold a lock of the file, and returns them. It also revokes the writable ones, because a
@@ -614,22 +635,6 @@ impl Inodes {
         }
         self.revoke(id, WRITABLE | LOCKED);
         holders
-    }
-
-    /// Revokes the handles that hold a lock of the file. Removes their shared locks, and returns those with their
-    /// handles.
-    pub(super) fn end_shared_locks(&mut self, id: FuseNodeId) -> Vec<(u64, AdvisoryLock)> {
-        let holders = self.revoke_holders(id);
-        // An idle SQLite connection holds one lock of the file. Further locks protect work in progress.
-        self.revoke_dependants(&holders.iter().copied().filter(|it| self.locks.through(*it).count() > 1).collect());
-        let locks = holders.iter().flat_map(|number| self.locks.through(*number).map(|lock| (*number, lock)));
-        let mut shared: Vec<_> = locks.filter(|(_, lock)| lock.kind == LockKind::Shared).collect();
-        // A simulation needs a fixed order.
-        shared.sort_by_key(|(number, _)| *number);
-        for (number, lock) in &shared {
-            self.lock(*number, AdvisoryLock { kind: LockKind::Unlock, ..*lock });
-        }
-        shared
     }
 
     /// Revokes every handle with a byte-range lock of a process that is about to lose its locks on `handles`. The lost

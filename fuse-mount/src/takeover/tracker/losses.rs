@@ -30,7 +30,7 @@ pub(super) struct Losses {
     listed: Option<(Vec<LostFile>, usize)>,
 }
 
-fn path_of(subject: LossSubject) -> String {
+pub(super) fn path_of(subject: LossSubject) -> String {
     match subject.path() {
         path if path.is_empty() => format!("inode {}", subject.node().0),
         path => String::from_utf8_lossy(&path).into_owned(),

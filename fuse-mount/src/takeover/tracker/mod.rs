@@ -6,6 +6,7 @@ mod calls;
 mod changes;
 mod directories;
 mod footprint;
+mod holders;
 mod inodes;
 mod intercept;
 mod locks;
@@ -36,9 +37,10 @@ use crate::programs::processes::DeviceNumber;
 use crate::programs::{Authors, ThreadCache};
 use crate::takeover::{DirectoryWatch, PeerLosses, SurvivorLocks, TrackedService, TrackerHost};
 use calls::Calls;
+use holders::HolderReport;
 use inodes::{Adoption, Inodes, untagged};
 pub(super) use inodes::{has_unsynced, mark_unwritten};
-pub(crate) use inodes::{inventory::Inventory, listed_inodes};
+pub(crate) use inodes::{inventory::Inventory, listed_inodes, unsettled::unsettled_loss};
 use mappings::MappingRecovery;
 use refused::RefusedPrograms;
 
@@ -91,6 +93,10 @@ pub(crate) struct Tracker {
     is_synchronous: AtomicBool,
     /// The files that a failed peer may have left inconsistent. Locked after `inodes`.
     mapping_recovery: Mutex<MappingRecovery>,
+    /// Locked before `inodes`.
+    holders: Mutex<HolderReport>,
+    /// With `on_loss=continue`, a peer's failure refuses no holder.
+    pub(crate) admits_holders: AtomicBool,
     /// Set if the node has peers, with the device of the mount.
     pub(crate) peers: OnceLock<(Box<dyn SurvivorLocks>, DeviceNumber)>,
     /// Set if the node can ask its peers.
@@ -176,6 +182,8 @@ impl Tracker {
             has_aliases: AtomicBool::new(false),
             is_synchronous: AtomicBool::new(false),
             mapping_recovery: Mutex::default(),
+            holders: Mutex::default(),
+            admits_holders: AtomicBool::new(false),
             peers: OnceLock::new(),
             directory_watch: OnceLock::new(),
             peer_losses: OnceLock::new(),

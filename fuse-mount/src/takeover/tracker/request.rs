@@ -175,7 +175,7 @@ impl TrackedRequest {
             }
             FuseRequest::Setlk { handle, lock, .. } => {
                 if lock.kind == LockKind::Exclusive {
-                    inodes.note_test(handle);
+                    inodes.note_test(handle, self.tracker.now());
                 }
                 if self.tracker.denies_lock(id, lock) && !inodes.is_revoked(handle) {
                     return self.refuse(self.denial(), "its shared memory is revoked");
@@ -183,7 +183,7 @@ impl TrackedRequest {
                 inodes.begin_lock(handle, lock);
                 self.effect = LedgerEffect::Locks { handle, lock };
             }
-            FuseRequest::Getlk { handle, .. } => inodes.note_test(handle),
+            FuseRequest::Getlk { handle, .. } => inodes.note_test(handle, self.tracker.now()),
             // After a failed direct write the kernel truncates the file to its cached size, which may be stale.
             FuseRequest::Setattr(Setattr { handle: Some(handle), .. }) if inodes.set_refused(handle, false) => {
                 return self.refuse(Errno::IO, "it follows a refused direct write");
@@ -195,7 +195,7 @@ impl TrackedRequest {
             FuseRequest::Setattr(Setattr { change: SetAttr { size_bytes: Some(0), .. }, .. }) => {
                 self.effect = LedgerEffect::Empties
             }
-            FuseRequest::Write(write) if inodes.has_lost() => _ = inodes.set_refused(write.handle, false),
+            FuseRequest::Write(write) => _ = inodes.set_refused(write.handle, false),
             FuseRequest::Release { handle, .. } => self.released = Some(handle),
             FuseRequest::Fsync { handle, .. } => {
                 self.effect = LedgerEffect::Syncs { check: inodes.sync_check(id, handle, &self.author), handle };
@@ -294,10 +294,35 @@ impl TrackedRequest {
             self.is_refused = true;
             return Ok(());
         }
+        self.note_refusal();
+        Err(Errno::IO)
+    }
+
+    /// Refuses a lock of outdated shared memory, and the changes that the rule for [holders](super::holders) forbids.
+    async fn check_shared_memory(&mut self) -> Result<(), Errno> {
+        let (tracker, id) = (&self.tracker, self.id());
+        if let LedgerEffect::Locks { handle, .. } = self.effect
+            && !tracker.may_lock(id, handle, self.slot.pid()).await
+        {
+            return self.refuse(Errno::IO, "its shared memory is revoked");
+        }
+        let (author, is_write) = (&self.author, self.opcode == Opcode::WRITE);
+        let is_refused = |inodes: &Inodes| inodes.is_holder(author) || is_write && inodes.has_revoked_mapping(id);
+        if self.footprint.changes[0].is_none()
+            || self.slot.is_writeback()
+            || !tracker.outlasts_release(is_refused).await
+        {
+            return Ok(());
+        }
+        self.note_refusal();
+        self.refuse(Errno::IO, "a descriptor that a peer's failure has revoked is still open")
+    }
+
+    /// Records the refusal of a direct write, after which the kernel truncates the file.
+    fn note_refusal(&self) {
         if self.slot.is_direct_write() {
             self.tracker.update(|inodes| self.footprint.handles[0].map(|handle| inodes.set_refused(handle, true)));
         }
-        Err(Errno::IO)
     }
 
     /// Prepares for a flock(2) on a new description of a directory, and refuses the changes of a program that has got
@@ -320,9 +345,7 @@ impl TrackedRequest {
         if !(is_change || self.opcode == Opcode::OPEN) || !watch.is_stopped(thread).await || !is_change {
             return Ok(());
         }
-        if self.slot.is_direct_write() {
-            self.tracker.update(|inodes| self.footprint.handles[0].map(|handle| inodes.set_refused(handle, true)));
-        }
+        self.note_refusal();
         self.refuse(Errno::NOLCK, "its program has locked a directory beside another node")
     }
 
@@ -351,6 +374,7 @@ impl TrackedRequest {
         let admitted = async {
             let adoptions = admission?;
             self.check_clearance().await?;
+            self.check_shared_memory().await?;
             for (id, adoption) in adoptions {
                 let adopted = self.tracker.adopt(id, adoption).await;
                 if self.opcode == Opcode::WRITE && adopted.is_err_and(|errno| errno != Errno::STALE) {
@@ -374,7 +398,7 @@ impl TrackedRequest {
         }
         if admitted.is_err() && self.opcode == Opcode::WRITE && self.slot.locks_pages() {
             let (offset, len) = (self.slot.io().offset, self.slot.io().size);
-            self.tracker.service.write_refused(untagged(self.id()), offset..offset.saturating_add(len.into()));
+            self.tracker.service.discard_pages(untagged(self.id()), offset..offset.saturating_add(len.into()));
         }
         if let Some((watch, handle)) = self.tracker.directory_watch.get().zip(self.released)
             && self.opcode == Opcode::RELEASEDIR
@@ -405,7 +429,7 @@ impl TrackedRequest {
                 Some(name) => {
                     self.tracker.note_rewritten(inodes, Rewrite::Entry { dir: untagged(id).0, name_hash: hash(name) })
                 }
-                None => inodes.note_changed(id),
+                None => self.tracker.note_changed(inodes, id),
             }
             let unsynced = self.tracker.service.unsynced(untagged(id));
             let path = || self.path(id);

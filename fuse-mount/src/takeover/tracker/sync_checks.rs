@@ -11,7 +11,7 @@ use fs_core::interrupt::wait_for_interrupt;
 use fs_core::ops::handle::Orphan;
 use futures_util::StreamExt;
 
-use super::inodes::Inodes;
+use super::inodes::{Inodes, untagged};
 use super::{ADOPTED_AT_ONCE, Tracker};
 use crate::kernel::{Errno, FuseNodeId};
 use crate::takeover::ledger::HeaderField;
@@ -64,10 +64,26 @@ impl Tracker {
 
     /// Whether the fsync of a writer fails.
     pub(super) async fn fails_writer(&self, id: FuseNodeId, handle: u64) -> Result<bool, Errno> {
-        if self.ledger.get(HeaderField::SyncErrorPending) == 0 {
-            return Ok(false);
+        if self.ledger.get(HeaderField::SyncErrorPending) != 0
+            && self.when_resolved(|inodes| inodes.fails_writer(id, handle)).await?
+        {
+            return Ok(true);
         }
-        self.when_resolved(|inodes| inodes.fails_writer(id, handle)).await
+        let generation = self.inodes.lock().generation(id);
+        let Some((peers, generation)) = self.peer_losses.get().zip(generation) else { return Ok(false) };
+        // This is not interruptible, because it is brief, and a database stops even at EINTR.
+        let fails = peers.fail(SyncCheck::Writer { node: untagged(id).0, generation }).await;
+        if fails {
+            self.inodes.lock().note_reported_by_peer(id);
+        }
+        Ok(fails)
+    }
+
+    /// Handles a change of a file's content or attributes.
+    pub(super) fn note_changed(&self, inodes: &mut Inodes, id: FuseNodeId) {
+        if let Some((recovered, peers)) = inodes.note_changed(id).zip(self.peer_losses.get()) {
+            peers.note_rewritten(recovered);
+        }
     }
 
     /// Whether any node has lost content that `check` covers.
@@ -103,7 +119,15 @@ impl Tracker {
             for rewrite in rewritten {
                 inodes.note_rewritten(*rewrite);
             }
-            (!inodes.has_unresolved_entries()).then(|| check.is_some_and(|check| inodes.fails_check(check)))
+            match check {
+                _ if inodes.has_unresolved_entries() => None,
+                // The search finds the authors that learn of the loss without an fsync.
+                Some(SyncCheck::Writer { .. }) if self.has_new_loss() => None,
+                Some(SyncCheck::Writer { node, generation }) => {
+                    Some(inodes.fails_writer_of_peer(FuseNodeId(node), generation))
+                }
+                _ => Some(check.is_some_and(|check| inodes.fails_check(check))),
+            }
         })?
     }
 }

@@ -8,7 +8,7 @@ use super::program::Program;
 use super::*;
 
 /// Runs a script as a program that ends with it.
-fn session<const N: usize>(script: &str, paths: [&Path; N]) -> lunfs_tests::command::Outcome {
+pub(super) fn session<const N: usize>(script: &str, paths: [&Path; N]) -> lunfs_tests::command::Outcome {
     let group = Cgroup::create();
     let mut command = group.command("bash");
     command.args(["-ec", script, "-"]).args(paths);
@@ -16,13 +16,13 @@ fn session<const N: usize>(script: &str, paths: [&Path; N]) -> lunfs_tests::comm
 }
 
 impl Pair {
-    fn lunfs(&self, command: &str) -> lunfs_tests::command::Outcome {
+    pub(super) fn lunfs(&self, command: &str) -> lunfs_tests::command::Outcome {
         run(need::lunfs(), [command.as_ref(), "--json".as_ref(), self.node.dir().as_os_str()])
     }
 
     /// Waits until `is_current` accepts the node's loss as status shows it, and returns the loss.
     #[track_caller]
-    fn loss(&self, is_current: impl Fn(&Value) -> bool) -> Value {
+    pub(super) fn loss(&self, is_current: impl Fn(&Value) -> bool) -> Value {
         let mut loss = Value::Null;
         until("status shows the loss", WAIT_MAX, || {
             let status: Value = serde_json::from_str(&self.lunfs("status").stdout).unwrap();

@@ -19,7 +19,7 @@ use fs_core::attr::FileKind;
 use fs_core::types::fast::HashMap;
 
 use super::super::subject::{ENTRY, LossSubject, REMOVED, UNREPORTED, hash};
-use super::{AUTHOR_INFORMED, FLAGS, GENERATION, HAS_LOSS, Inodes, STALE, UNSYNCED, WRITABLE, untagged};
+use super::{AUTHOR_INFORMED, GENERATION, HAS_LOSS, Inodes, STALE, UNSYNCED, WRITABLE, untagged};
 use crate::kernel::FuseNodeId;
 use crate::programs::Author;
 use crate::takeover::ledger::{HeaderField, Ledger};
@@ -63,6 +63,8 @@ pub(super) struct SyncErrors {
     diverting: BTreeSet<EntryKey>,
     /// The inodes for which the fsync of a writer has failed.
     reported: BTreeSet<FuseNodeId>,
+    /// The same for the losses of peers, until the next change of the file.
+    reported_by_peers: BTreeSet<FuseNodeId>,
     /// The [commands](crate::programs::Author::command) that have requested a change, or opened a file for one. A PID
     /// would not do: PostgreSQL's checkpointer syncs the directories that its other processes have changed.
     writers: HashMap<u64, ()>,
@@ -183,6 +185,11 @@ impl Inodes {
     pub(in super::super) fn note_rewritten(&mut self, rewrite: Rewrite) {
         match rewrite {
             Rewrite::Entry { dir, name_hash } => self.sync_errors.remove(&self.ledger, (FuseNodeId(dir), name_hash)),
+            Rewrite::Recovered { node, generation } => {
+                // The file that a lost entry leads to may have no record here.
+                let id = self.id_at(FuseNodeId(node), generation).filter(|id| self.has_own_loss(*id));
+                self.note_informed(id.into_iter().chain(self.uninformed_parents(FuseNodeId(node))).collect());
+            }
             Rewrite::File { node, generation } => {
                 let node = FuseNodeId(node);
                 let leading = self.sync_errors.targets.range((node, (FuseNodeId(0), 0))..);
@@ -203,11 +210,14 @@ impl Inodes {
         self.sync_errors.writers.insert(command, ());
     }
 
-    /// Handles a change of the file, which shows that a writer has recovered from the failure of its fsync.
-    pub(in super::super) fn note_changed(&self, id: FuseNodeId) {
+    /// Handles a change of the file, which shows that a writer has recovered from the failure of its fsync. Returns the
+    /// message for the peers, if the loss is theirs.
+    pub(in super::super) fn note_changed(&mut self, id: FuseNodeId) -> Option<Rewrite> {
         if self.sync_errors.reported.contains(&id) {
             self.mark(id, AUTHOR_INFORMED, true);
         }
+        let id = self.sync_errors.reported_by_peers.take(&id)?;
+        Some(Rewrite::Recovered { node: untagged(id).0, generation: self.generation(id)? })
     }
 
     /// Records that the programs that changed these inodes learn of the loss without an fsync.
@@ -242,8 +252,7 @@ impl Inodes {
         Syncer::Checker
     }
 
-    /// The question that an fsync puts to every node. `None`: it is that of a writer, whose descriptor no failure of a
-    /// peer has touched.
+    /// The question that an fsync puts to every node. `None`: it is that of a writer.
     pub(in super::super) fn sync_check(&mut self, id: FuseNodeId, handle: u64, author: &Author) -> Option<SyncCheck> {
         let syncer = Some(self.syncer(id, handle, author)).filter(|it| *it != Syncer::Writer)?;
         let generation = self.generation(id)?;
@@ -267,24 +276,51 @@ impl Inodes {
         self.inodes.get(&id).is_some_and(|it| it.has(HAS_LOSS)) && (!self.is_directory(id) || entries.next().is_some())
     }
 
+    fn is_informed(&self, id: FuseNodeId) -> bool {
+        self.inodes.get(&id).is_some_and(|it| it.has(AUTHOR_INFORMED))
+    }
+
+    /// The directories with a lost entry that leads to `node`, and of which no writer has learnt.
+    fn uninformed_parents(&self, node: FuseNodeId) -> Vec<FuseNodeId> {
+        let parents = self.sync_errors.parents_of(node).filter_map(|dir| self.id_of(dir));
+        parents.filter(|dir| !self.is_informed(*dir)).collect()
+    }
+
     /// Whether the fsync of a writer fails.
     pub(in super::super) fn fails_writer(&mut self, id: FuseNodeId, handle: u64) -> bool {
-        let is_informed = |id| self.inodes.get(&id).is_some_and(|it| it.record.get(FLAGS) & AUTHOR_INFORMED != 0);
-        let is_reported = self.sync_errors.reported.contains(&id);
         let is_lost = if self.has_own_loss(id) {
             // The program of a handle from before the loss has not been restarted.
-            !is_informed(id) || self.predates_loss(handle) && !is_reported
+            !self.is_informed(id) || self.predates_loss(handle) && !self.sync_errors.reported.contains(&id)
         } else {
-            let mut parents = self.sync_errors.parents_of(untagged(id));
-            !is_informed(id) && parents.any(|dir| !self.id_of(dir).is_some_and(is_informed))
+            !self.is_informed(id) && !self.uninformed_parents(untagged(id)).is_empty()
         };
         if is_lost {
             self.sync_errors.reported.insert(id);
-            // A database syncs some directories at each start, without changing them.
-            if self.is_directory(id) {
-                self.mark(id, AUTHOR_INFORMED, true);
-            }
+            self.inform_of_directory(id);
         }
         is_lost
+    }
+
+    /// The same for a writer on a peer, which later sends [`Rewrite::Recovered`].
+    pub(in super::super) fn fails_writer_of_peer(&self, node: FuseNodeId, generation: u64) -> bool {
+        let id = self.id_at(node, generation);
+        let is_lost = !id.is_some_and(|id| self.is_informed(id))
+            && (id.is_some_and(|id| self.has_own_loss(id)) || !self.uninformed_parents(node).is_empty());
+        if let Some(id) = id.filter(|_| is_lost) {
+            self.inform_of_directory(id);
+        }
+        is_lost
+    }
+
+    /// A database syncs some directories at each start, without changing them. So one error counts as their recovery.
+    fn inform_of_directory(&self, id: FuseNodeId) {
+        if self.is_directory(id) {
+            self.mark(id, AUTHOR_INFORMED, true);
+        }
+    }
+
+    /// Records that the fsync of a writer has failed for the loss of a peer.
+    pub(in super::super) fn note_reported_by_peer(&mut self, id: FuseNodeId) {
+        self.sync_errors.reported_by_peers.insert(id);
     }
 }
