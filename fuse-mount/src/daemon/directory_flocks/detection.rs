@@ -3,7 +3,7 @@
 //! Before each open of a file and each change, the daemon reads the descriptors of such directories in the process and
 //! its ancestors. `/proc/locks` shows all locks, but takes milliseconds, so it is only polled.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
