@@ -102,6 +102,7 @@ fn scripted_races_detect_their_mutant_on_each_affected_kernel() {
         (Script::FaultBesideResize, "FailReadBesideResize", None),
         (Script::ReadBesideExtension, "ReadZeroesBesideResize", None),
         (Script::ReadBesideWaitingResize, "InvalidateWithdrawnPages", None),
+        (Script::ReadBesideAppliedResize, "ReadZeroesBesideResize", None),
         (Script::AppendBesideRefresh, "GrowDuringRefresh", None),
         (Script::RefreshBesideLookup, "ResizeInLookup", None),
         (Script::FreezeBesideStore, "WriteAtFreezeBarrier", OLD),

@@ -133,6 +133,8 @@ pub enum Script {
     WritesBesideRefaults,
     /// A read(2) that a peer's truncation overtakes finds EOF, although a local resize waits for that peer's write.
     ReadBesideWaitingResize,
+    /// The same read gets EINTR and no zeroes if the resize waits for its page. Its repetition finds EOF.
+    ReadBesideAppliedResize,
     /// A peer unlinks a file in the root without a stall, while a READ of that file probes its size.
     UnlinkBesideProbe,
     /// A peer's write does not wait for a READ whose probe is stuck.
@@ -196,6 +198,7 @@ impl Script {
         Self::RefreshBesideLookup,
         Self::WritesBesideRefaults,
         Self::ReadBesideWaitingResize,
+        Self::ReadBesideAppliedResize,
         Self::UnlinkBesideProbe,
         Self::WriteBesideStuckProbe,
         Self::FreezeBesideRefill,
@@ -282,6 +285,7 @@ async fn play(script: Script, sim: &Arc<Simulation>, setup: &Setup) -> Result<bo
         Script::SpliceBesideWriteback => sizes::splice_beside_writeback(scene).await,
         Script::ReadBesideExtension => sizes::read_beside_extension(scene).await,
         Script::ReadBesideWaitingResize => sizes::read_beside_waiting_resize(scene).await,
+        Script::ReadBesideAppliedResize => sizes::read_beside_applied_resize(scene).await,
         Script::AppendBesideRefresh | Script::RefreshBesideLookup => sizes::growth_beside_refresh(scene).await,
         Script::FaultBesideResize => sizes::fault_beside_resize(scene).await,
         Script::ZeroesBesideSlowProbes => sizes::zeroes_beside_slow_probes(scene).await,

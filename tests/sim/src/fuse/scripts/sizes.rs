@@ -193,6 +193,19 @@ pub(super) async fn read_beside_waiting_resize(Scene { sim, local, peer, file, .
     resized.and(written).map(|_| found == Ok(Vec::new()))
 }
 
+pub(super) async fn read_beside_applied_resize(Scene { sim, local, peer, file, .. }: Scene) -> Result<bool, Errno> {
+    let (open, remote) = (local.open(&[b"f0"], O_RDONLY).await?, peer.open(&[b"f0"], O_WRONLY).await?);
+    local.stat(&file).await?;
+    // The kernel applies the reply after the peer's truncation, and then waits for the page of the READ.
+    let resizer = local.delayed(0, 500 * MS);
+    let resize = resizer.change(&file, SetAttr { size_bytes: Some(3 * PAGE_BYTES), ..UNCHANGED });
+    let truncate = peer.change(&remote.inode, SetAttr { size_bytes: Some(100), ..UNCHANGED });
+    let read = local.read_cached(&open, 200..204);
+    let (resized, truncated, found) = tokio::join!(resize, after(&sim, 100, truncate), after(&sim, 300, read));
+    resized.and(truncated)?;
+    Ok(found == Err(Errno::INTR) && local.read(&open, 200..204).await?.is_empty())
+}
+
 pub(super) async fn read_beside_extension(Scene { sim, local, peer, file, .. }: Scene) -> Result<bool, Errno> {
     let (open, remote) = (local.open(&[b"f0"], O_RDWR).await?, peer.open(&[b"f0"], O_RDONLY | O_DIRECT).await?);
     local.stat(&file).await?;
