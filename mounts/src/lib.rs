@@ -17,3 +17,4 @@ pub mod restart;
 pub mod spec;
 pub mod sync;
 pub mod target;
+pub mod waiting;

@@ -15,9 +15,13 @@ use std::fs::File;
 use std::io::{self, Write};
 use std::os::fd::AsFd;
 use std::os::unix::process::CommandExt;
+use std::path::PathBuf;
 use std::process::{Command, Stdio};
+use std::sync::Arc;
 
+use mounts::waiting::{WaitingMount, WaitingNote};
 use node::linux::progress;
+use parking_lot::Mutex;
 use rustix::event::{PollFd, PollFlags, Timespec};
 use support::proc;
 use tokio::io::AsyncReadExt;
@@ -95,13 +99,15 @@ fn parse_report(text: &str) -> Option<(u8, String)> {
 #[derive(Debug)]
 pub struct Reporter {
     pipe: Option<File>,
+    /// The only strong reference. The report drops it, and with it the note.
+    waiting: Option<Arc<Mutex<Option<WaitingNote>>>>,
 }
 
 impl Reporter {
     /// A reporter without a pipe, for a daemon that runs in the foreground.
     #[must_use]
     pub fn foreground() -> Self {
-        Self { pipe: None }
+        Self { pipe: None, waiting: None }
     }
 
     /// Turns this process into a daemon whose standard output leads to the command that started it. Must be called
@@ -128,7 +134,18 @@ impl Reporter {
             // SAFETY: `SIG_IGN` installs no handler.
             unsafe { libc::signal(signal, libc::SIG_IGN) };
         }
-        Ok(Self { pipe: Some(pipe) })
+        Ok(Self { pipe: Some(pipe), waiting: None })
+    }
+
+    /// Shows `lunfs status` why the first mount of `device` on `target` waits, until the report.
+    pub(super) fn publish_waits(&mut self, device: PathBuf, target: PathBuf) {
+        let note = Arc::downgrade(self.waiting.insert(Arc::default()));
+        progress::observe(move |reason| {
+            if let Some(note) = note.upgrade() {
+                let mount = WaitingMount { device: device.clone(), target: target.clone(), reason: reason.to_owned() };
+                *note.lock() = mount.publish();
+            }
+        });
     }
 
     /// Whether the mount command still waits for the report. Also true in the foreground and after the report.
@@ -150,6 +167,7 @@ impl Reporter {
     /// Sends the report and detaches from the terminal. Returns false if the mount command no longer reads the pipe.
     /// Only the first call has an effect.
     pub fn report(&mut self, status: u8, message: &str) -> bool {
+        self.waiting = None;
         let Some(mut pipe) = self.pipe.take() else { return true };
         // Not earlier, because an automount point admits only the process group that systemd started to mount it. The
         // call fails for a process group leader, such as a daemon started by hand, which has no terminal to detach from
@@ -204,7 +222,7 @@ mod tests {
     fn reporter_is_not_awaited_after_the_reader_closes() {
         let (reader, writer) = io::pipe().unwrap();
         let pipe = File::from(std::os::fd::OwnedFd::from(writer));
-        let reporter = Reporter { pipe: Some(pipe) };
+        let reporter = Reporter { pipe: Some(pipe), waiting: None };
         assert!(reporter.is_awaited());
         drop(reader);
         assert!(!reporter.is_awaited());

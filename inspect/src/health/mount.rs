@@ -186,6 +186,12 @@ pub fn no_daemon(place: &str, mount: &Mount) -> Problem {
     Problem { health: Health::Failed, summary: "the mount waits for a new daemon".to_owned(), detail }
 }
 
+/// The problem of a first mount that is waiting for `reason`.
+pub fn waiting(reason: &str) -> Problem {
+    let detail = format!("The mount is waiting {}", escape(reason.as_bytes()));
+    Problem { health: Health::Blocked, summary: "the volume is not mounted yet".to_owned(), detail }
+}
+
 /// The state of a node in JSON, and in text.
 pub const fn state_words(state: NodeState) -> (&'static str, &'static str) {
     match state {

@@ -81,6 +81,10 @@ fn reason(member: &Member, core: &Arc<Core>) -> String {
 fn for_admission(peers: &[PeerStatus], stopped_after: Span) -> String {
     let is_member = |peer: &PeerStatus| matches!(peer.part, MembershipRole::Member | MembershipRole::Leaving);
     let is_live = |peer: &PeerStatus| is_member(peer) && peer.silent < stopped_after;
+    // Such a member admits no node, and publishes no address.
+    if let Some(node) = names(peers, |peer| is_live(peer) && peer.person.is_sole) {
+        return format!("for {node} to release the volume: it has mounted it with -o single, or runs a command on it");
+    }
     let with_addresses = |peer: &PeerStatus| {
         let addresses: Vec<String> = peer.person.addresses.iter().map(|at| member::address(at).to_string()).collect();
         format!("{} ({})", name(peer), addresses.join(", "))
@@ -168,6 +172,9 @@ mod tests {
         assert_eq!(reason(std::slice::from_ref(&live)), "for a to admit this node");
         assert_eq!(reason(&[live.clone(), stopped.clone()]), "to see whether the disk heartbeats of b have stopped");
         assert!(reason(&[stopped, peer("c", MembershipRole::Member, 0, false)]).starts_with("for a reply from c ("));
+        let mut single = peer("e", MembershipRole::Member, 0, false);
+        single.person.is_sole = true;
+        assert!(reason(&[single]).starts_with("for e to release the volume"));
         let failed = |part| for_failed(&[live.clone(), peer("d", part, 9000, false)]);
         assert_eq!(failed(MembershipRole::Member), None);
         assert_eq!(failed(MembershipRole::Evicted { is_blocked: false }).unwrap(), "for the fencing of d");

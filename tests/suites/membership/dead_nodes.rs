@@ -317,9 +317,15 @@ fn after_a_power_cut_nodes_that_boot_one_by_one_all_mount() {
     machines.iter_mut().for_each(|machine| _ = machine.wait().unwrap());
     let mut first = start("a", 2);
     until("it waits for the other one", Duration::from_secs(60), || has_logged("a", 2, "waiting for it"));
+    let (dir, waits) = (scratch.path("a"), "BLOCKED, the volume is not mounted yet");
+    until("status says why", Duration::from_secs(60), || lunfs(&[&"status"]).stdout.contains("waiting for b"));
+    assert!(lunfs(&[&"status", &dir]).status_is(&[1]).stdout.contains(waits));
     let mut second = start("b", 2);
     for (name, machine) in [("a", &mut first), ("b", &mut second)] {
         mounted(name, 2);
+        until("status lists no wait", Duration::from_secs(60), || {
+            !lunfs(&[&"status", &scratch.path(name)]).stdout.contains(waits)
+        });
         bash("kill \"$1\"", [machine.id().to_string()]).ok();
         let ended = machine.wait().unwrap();
         assert!(ended.success(), "{name}: {ended}\n{}", std::fs::read_to_string(log(name, 2)).unwrap());

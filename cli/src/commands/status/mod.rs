@@ -12,10 +12,11 @@ use std::time::Duration;
 use clap::Args;
 use fuse_mount::mount::{leftover, target};
 use inspect::health::disk::DiskStatus;
-use inspect::health::mount::{Replies, ask, ask_with_quotas, failure, hung, no_daemon};
+use inspect::health::mount::{Replies, ask, ask_with_quotas, failure, hung, no_daemon, waiting};
 use monitor::Health;
 use mounts::client::{Daemon, ResolvedSpec};
 use mounts::mountinfo::Mount;
+use mounts::waiting::WaitingMount;
 use serde_json::Value;
 
 pub(super) use self::print::show_faults;
@@ -37,9 +38,9 @@ const DAEMON_MAX: Duration = Duration::from_secs(9);
 /// HEALTHY: no problems. DEGRADED: a node is unreachable, suspended or has failed, a service has failed, a node could
 /// not be fenced if it failed, the event program fails, or unreadable blocks or lost changes are on record (see 'lunfs
 /// clear'). CORRUPT: the volume needs fsck.lunfs. FROZEN: writes are blocked by 'lunfs freeze'. BLOCKED: a failed node
-/// cannot be fenced and keeps its locks until an operator acts. SUSPENDED: this node cannot renew its lease, so all its
-/// I/O is blocked. FAILED: the daemon has died, or the node was evicted or has withdrawn, and the volume is not mounted
-/// again yet. UNKNOWN: the daemon did not report its status within 9 s.
+/// cannot be fenced and keeps its locks until an operator acts, or a new mount waits. SUSPENDED: this node cannot renew
+/// its lease, so all its I/O is blocked. FAILED: the daemon has died, or the node was evicted or has withdrawn, and the
+/// volume is not mounted again yet. UNKNOWN: the daemon did not report its status within 9 s.
 ///
 /// A node that has failed or unmounted stays listed as offline until it returns or 'lunfs forget' drops it. Only one that
 /// has failed is a problem. A full quota and an unmanaged service are warnings, which leave the health as it is.
@@ -85,7 +86,8 @@ impl Status {
         let query: Query = if self.check || self.watch { ask } else { ask_with_quotas };
         let mut sources: Vec<Source> = if self.spec.is_empty() {
             let failed = leftover::failing().into_iter().map(Source::Failed);
-            concurrently(Daemon::all(), |daemon| Source::ask(daemon, query)).into_iter().chain(failed).collect()
+            let unserved = failed.chain(WaitingMount::all().into_iter().map(Source::Waiting));
+            concurrently(Daemon::all(), |daemon| Source::ask(daemon, query)).into_iter().chain(unserved).collect()
         } else {
             concurrently(&self.spec, |spec| Source::of(spec, query)).into_iter().collect::<Result<_, _>>()?
         };
@@ -109,7 +111,7 @@ impl Status {
             out.end()?;
         }
         let has_failed = sources.iter().any(|source| match source {
-            Source::Failed(_) => !self.spec.is_empty(),
+            Source::Failed(_) | Source::Waiting(_) => !self.spec.is_empty(),
             source => matches!(source, Source::Hung(_)),
         });
         out.finish().map(|status| (if has_failed { ExitCode::FAILURE } else { status }, worst))
@@ -128,6 +130,7 @@ enum Source {
     Disk(Box<DiskStatus>),
     /// A mount without a daemon.
     Failed(Mount),
+    Waiting(WaitingMount),
 }
 
 impl Source {
@@ -141,8 +144,14 @@ impl Source {
                     None => Self::Disk(Box::new(DiskStatus::read(&device)?)),
                 }
             }
-            // Fails with the message that all commands use.
-            Err(_) => Self::ask(Daemon::of(spec)?, query),
+            Err(_) => {
+                let point = target::resolve(spec).unwrap_or_else(|_| spec.to_owned());
+                match WaitingMount::all().into_iter().find(|mount| mount.target == point) {
+                    Some(mount) => Self::Waiting(mount),
+                    // Fails with the message that all commands use.
+                    None => Self::ask(Daemon::of(spec)?, query),
+                }
+            }
         })
     }
 
@@ -160,6 +169,7 @@ impl Source {
             Self::Failed(mount) => {
                 show_failed(out, &mount.point, &mount.source, |mount_point| no_daemon(mount_point, mount))
             }
+            Self::Waiting(mount) => show_failed(out, &mount.target, &mount.device, |_| waiting(&mount.reason)),
             Self::Hung(daemon) => show_failed(out, daemon.mounted_on(), daemon.device(), |_| hung()),
             Self::Daemon(daemon, Ok(replies)) => show_mount(out, daemon.mounted_on(), daemon.device(), replies),
             Self::Daemon(daemon, Err(cause)) => {
