@@ -155,7 +155,7 @@ pub(super) fn device_of(
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.map_err(MountError::system("starting threads"))?;
     let linked = once_with(|| spec::resolve(Path::new(&format!("UUID={}", uuid::Uuid::from_bytes(volume_uuid)))).ok());
-    let others = once_with(|| copies::with_uuid(volume_uuid, spec));
+    let others = once_with(|| copies::with_uuid(volume_uuid, spec).unwrap_or_default());
     let mut outdated = None;
     for device in given.iter().cloned().chain(linked.flatten()).chain(others.flatten()) {
         if volume_on(&device) == Some(volume_uuid) {

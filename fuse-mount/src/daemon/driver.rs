@@ -50,6 +50,9 @@ pub(super) fn run(request: &MountRequest, role: DaemonRole<'_>, reporter: &mut R
     superblock::pin_namespace();
     let plan = &MountPlan::new(request, role)?;
     let paths = &plan.paths;
+    if matches!(role, DaemonRole::First) {
+        reporter.publish_waits(paths.device.clone(), paths.target.clone());
+    }
     let fuse = syscall::open_fuse().map_err(MountError::NoFuse)?;
     let (mut claim, device) = paths.open(&plan.options)?;
     if let DaemonRole::Successor(takeover) = role
@@ -164,7 +167,8 @@ impl DaemonDriver<'_> {
             .spawn(move || ended.send(session.run()))
             .inspect_err(|_| detach_now(fs))
             .map_err(MountError::system("starting threads"))?;
-        if mount.registration.is_some() && !matches!(role, DaemonRole::Successor(_)) {
+        let refusal = mount.refusal.take();
+        if refusal.is_none() && mount.registration.is_some() && !matches!(role, DaemonRole::Successor(_)) {
             let mut utab_options = options.ignored.clone();
             // Without it, systemd would stop the network before the volume is unmounted.
             if !options.single && utab_options.iter().all(|option| option != utab::NETDEV) {
@@ -173,7 +177,11 @@ impl DaemonDriver<'_> {
             // This runs a program from PATH, which may lead into the mount, so the session must run first.
             utab::enter(kind, &paths.source, &paths.target, &utab_options);
         }
-        if !reporter.report(status::OK, "") {
+        if let Some(refusal) = refusal {
+            // The mount command gets this error once the volume is closed.
+            self.result = Err(refusal);
+            runtime.spawn(unmount(fs, Arc::clone(&self.volume.frontend.cache), true));
+        } else if !reporter.report(status::OK, "") {
             tracing::warn!("mount command was interrupted; unmounting");
             runtime.spawn(unmount(fs, Arc::clone(&self.volume.frontend.cache), true));
         }

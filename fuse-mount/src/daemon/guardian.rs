@@ -17,6 +17,6 @@ pub fn run_as_guardian(request: &MountRequest) -> u8 {
         tokio::runtime::Builder::new_current_thread().enable_io().build().and_then(|it| Signals::listen(&it).map(drop));
     let guarded = signals.and_then(|()| GuardianDriver::inherit(&request.spec, &request.target, &request.options));
     let Err(error) = guarded.map(GuardianDriver::run) else { return status::OK };
-    tracing::error!(%error, "guardian process failed to initialise; the mount will not outlive its daemon");
+    tracing::error!(%error, "guardian process failed to initialise");
     status::SYSTEM
 }

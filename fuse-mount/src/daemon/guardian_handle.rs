@@ -1,14 +1,15 @@
 //! Manages the daemon's [guardian](crate::guardian): starts it, sends it heartbeats, and replaces it if it fails.
 
-use std::io::{self, PipeWriter};
+use std::io::{self, PipeReader, PipeWriter, Read};
 use std::os::fd::AsRawFd;
 use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
 use std::process::{Child, Command};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::runtime::Runtime;
 
@@ -22,6 +23,8 @@ use crate::takeover::Ledger;
 
 /// The delay before another attempt to start a guardian.
 const RESPAWN_DELAY: Duration = Duration::from_secs(10);
+/// How long a guardian may take to start. It usually takes milliseconds.
+const START_MAX: Duration = Duration::from_secs(60);
 
 /// The daemon's handle of its guardian process.
 pub(super) struct GuardianHandle {
@@ -59,9 +62,11 @@ impl GuardianLink {
 }
 
 impl GuardianHandle {
-    pub(super) fn start(self, runtime: &Runtime) -> io::Result<Arc<Self>> {
+    /// Starts the guardian. If `awaits_start`, blocks until it is ready, and fails if it exits instead.
+    pub(super) fn start(self, runtime: &Runtime, awaits_start: bool) -> io::Result<Arc<Self>> {
         self.claim.iter().for_each(ClaimStore::fill);
-        let child = self.spawn()?;
+        let (child, ready) = self.spawn()?;
+        let child = if awaits_start { self.await_start(child, ready)? } else { child };
         let guardian = Arc::new(self);
         runtime.spawn(Arc::clone(&guardian).supervise(child));
         Ok(guardian)
@@ -79,7 +84,8 @@ impl GuardianHandle {
         !self.link.lock().is_missing
     }
 
-    fn spawn(&self) -> io::Result<Child> {
+    /// Returns the process, and the pipe to which it writes a byte when it is ready.
+    fn spawn(&self) -> io::Result<(Child, PipeReader)> {
         let name = std::env::args_os().next().unwrap_or_else(|| "lunfs".into());
         let (messages, pipe) = io::pipe()?;
         // Non-blocking: the daemon replaces a guardian that does not read, and never waits for it.
@@ -89,13 +95,15 @@ impl GuardianHandle {
         let _inherited = super::superblock::pin_namespace_for_child();
         let cache_note = rustix::io::dup(&self.cache_note.0)?;
         let [ledger, spill] = self.ledger.for_child()?;
+        let (ready, readiness) = io::pipe()?;
+        let readiness = rustix::io::dup(readiness)?;
         let claim = self.claim.as_ref().map(ClaimStore::for_child).transpose()?;
         // This path runs the same executable, even if its file has been replaced since.
         let guardian = Command::new("/proc/self/exe")
             .arg0(name)
             .args(super::detach::arguments_with(GUARD))
             .env(WORKING_DIR, &self.working_dir)
-            .env(DESCRIPTORS, [&cache_note, &ledger, &spill].map(|fd| fd.as_raw_fd().to_string()).join(" "))
+            .env(DESCRIPTORS, [&cache_note, &ledger, &spill, &readiness].map(|fd| fd.as_raw_fd().to_string()).join(" "))
             .env(STORE_VARIABLE, claim.as_ref().map(|fd| fd.as_raw_fd().to_string()).unwrap_or_default())
             .stdin(messages)
             .stdout(self.kernel.descriptor()?)
@@ -105,7 +113,28 @@ impl GuardianHandle {
         let mut link = self.link.lock();
         link.pipe = Some(pipe);
         link.end_if_dismissed();
-        Ok(guardian)
+        Ok((guardian, ready))
+    }
+
+    /// Waits until `guardian` is ready, or kills it. Blocks.
+    fn await_start(&self, mut guardian: Child, mut ready: PipeReader) -> io::Result<Child> {
+        let began = Instant::now();
+        while began.elapsed() < START_MAX {
+            // A guardian that starts slowly would otherwise find the lease expired, and kill this daemon.
+            let (heartbeat, interval) = (self.heartbeat)();
+            if let Some(pipe) = &self.link.lock().pipe {
+                heartbeat.send(pipe);
+            }
+            let interval = Timespec::try_from(interval).unwrap_or_default();
+            if poll(&mut [PollFd::new(&ready, PollFlags::IN)], Some(&interval)) == Ok(1) {
+                if ready.read_exact(&mut [0]).is_ok() {
+                    return Ok(guardian);
+                }
+                break;
+            }
+        }
+        let status = guardian.kill().and_then(|()| guardian.wait())?;
+        Err(io::Error::other(format!("it has ended with {status}")))
     }
 
     /// Sends heartbeats, and replaces a guardian that does not read them.
@@ -130,7 +159,7 @@ impl GuardianHandle {
                 if let Some(mut old) = old {
                     _ = old.kill().and_then(|()| old.wait());
                 }
-                next.spawn()
+                next.spawn().and_then(|(child, ready)| next.await_start(child, ready))
             });
             let respawned = respawn.await;
             self.link.lock().is_missing = !matches!(respawned, Ok(Ok(_)));

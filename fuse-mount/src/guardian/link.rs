@@ -16,8 +16,8 @@ use super::machine::Ending;
 pub const GUARD: &str = "--guard";
 /// The environment variable with the directory against which relative paths in those arguments are resolved.
 pub(crate) const WORKING_DIR: &str = "LUNFS_MOUNT_FOLDER";
-/// The environment variable with the numbers of the inherited descriptors: the [`CacheNote`], and the two of the
-/// ledger.
+/// The environment variable with the numbers of the inherited descriptors: the [`CacheNote`], the two of the ledger,
+/// and a pipe to which the guardian writes a byte when it is ready.
 pub(crate) const DESCRIPTORS: &str = "LUNFS_GUARD_DESCRIPTORS";
 
 /// One of the daemon's *notes*: one-byte memfds that peers on the same host keep open, so that they can read them after

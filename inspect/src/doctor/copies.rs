@@ -21,7 +21,12 @@ pub(super) async fn check(area: &Area, path: &Path) -> Vec<Finding> {
     if path.is_file() {
         return findings;
     }
-    for twin in copies::with_uuid(area.header().seal.cluster, path) {
+    let twins = copies::with_uuid(area.header().seal.cluster, path).unwrap_or_else(|error| {
+        let detail = format!("blkid cannot look for copies of {own}, so its first mount fails: {error}.");
+        findings.push(Finding::problem(CHECK, detail, "Install the blkid of util-linux."));
+        Vec::new()
+    });
+    for twin in twins {
         let relation = copies::compare(area, &twin).await;
         let twin = text(&twin);
         let outdated =

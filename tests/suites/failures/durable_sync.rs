@@ -1,6 +1,8 @@
 //! sync(2), syncfs(2), umount(2) and `lunfs sync` make changes survive the death of the daemon.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)] // A failed check panics.
 
+mod safeguards;
+
 use lunfs_tests::command::bash;
 use lunfs_tests::need;
 use lunfs_tests::scratch::Scratch;

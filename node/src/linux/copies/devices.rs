@@ -2,9 +2,10 @@
 
 use std::collections::BTreeMap;
 use std::fs::File;
+use std::io;
 use std::os::unix::fs::{FileTypeExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
-use std::process::Stdio;
+use std::process::{Output, Stdio};
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
@@ -14,10 +15,14 @@ const PROBES_AT_ONCE: usize = 64;
 /// The timeout of a probe. A device that takes longer is left out.
 const PROBE_MAX: Duration = Duration::from_secs(2);
 const PROBED_MAX: usize = 1024;
+/// The exit statuses of blkid for a device that is unreadable or has no signature, and for one that has several.
+const BLKID_NO_VOLUME: [i32; 2] = [2, 8];
 
 /// The devices in /dev, other than `own`, whose volume has this UUID. Blocks.
-#[must_use]
-pub fn with_uuid(uuid: [u8; 16], own: &Path) -> Vec<PathBuf> {
+///
+/// # Errors
+/// A device could hold a volume, and blkid does not work.
+pub fn with_uuid(uuid: [u8; 16], own: &Path) -> io::Result<Vec<PathBuf>> {
     let number = |file: std::fs::Metadata| file.file_type().is_block_device().then(|| file.rdev());
     let entries = std::fs::read_dir("/dev").into_iter().flatten().flatten();
     let mut devices: BTreeMap<u64, PathBuf> =
@@ -26,9 +31,10 @@ pub fn with_uuid(uuid: [u8; 16], own: &Path) -> Vec<PathBuf> {
     devices.retain(|number, _| Some(*number) != own && may_hold_volume(*number));
     let devices = Vec::from_iter(devices.into_values().take(PROBED_MAX));
     let uuid = uuid::Uuid::from_bytes(uuid);
-    let mut found = Vec::from_iter(devices.chunks(PROBES_AT_ONCE).flat_map(|devices| probe(devices, uuid)));
+    let found = devices.chunks(PROBES_AT_ONCE).flat_map(|devices| probe(devices, uuid));
+    let mut found = found.collect::<io::Result<Vec<_>>>()?;
     found.sort();
-    found
+    Ok(found)
 }
 
 /// Whether the device `number` could hold a volume, judged by sysfs and udev without reading it. The paths of a
@@ -55,23 +61,36 @@ fn lock(device: &Path) -> Option<File> {
 
 /// Returns the `devices` that have `uuid`. blkid processes read them, because a hung read would keep this process from
 /// exiting.
-fn probe(devices: &[PathBuf], uuid: uuid::Uuid) -> Vec<PathBuf> {
+fn probe(devices: &[PathBuf], uuid: uuid::Uuid) -> Vec<io::Result<PathBuf>> {
     let (sender, found) = mpsc::channel();
     for device in devices {
         let mut blkid = block::probe::blkid();
         let sender = sender.clone();
         let device = device.clone();
-        blkid.args(["-p", "-n", "gfs2", "-s", "UUID", "-o", "value"]).arg(&device);
+        blkid.args(["-p", "-n", "gfs2", "-o", "export"]).arg(&device);
         let run = move || {
             let output = blkid.stdin(lock(&device).map_or(Stdio::null(), Stdio::from)).output();
-            let warn = |error: &_| tracing::warn!(%error, "cannot run blkid to look for copies of the volume");
-            if output.inspect_err(warn).is_ok_and(|output| output.stdout.trim_ascii() == uuid.to_string().as_bytes()) {
-                sender.send(device).ok();
+            match output.and_then(|output| shows_uuid(&output, uuid)) {
+                Ok(false) => {}
+                result => _ = sender.send(result.map(|_| device)),
             }
         };
-        std::thread::Builder::new().name("lunfs-probe".to_owned()).spawn(run).ok();
+        if let Err(error) = std::thread::Builder::new().name("lunfs-probe".to_owned()).spawn(run) {
+            return vec![Err(error)];
+        }
     }
     drop(sender);
     let deadline = Instant::now() + PROBE_MAX;
     std::iter::from_fn(|| found.recv_timeout(deadline.saturating_duration_since(Instant::now())).ok()).collect()
+}
+
+/// Whether blkid has found `uuid`. Fails if it has not examined the device: BusyBox's ignores the options, and succeeds.
+fn shows_uuid(output: &Output, uuid: uuid::Uuid) -> io::Result<bool> {
+    let text = String::from_utf8_lossy(&output.stdout);
+    let value = |key: &str| text.lines().find_map(|line| line.strip_prefix(key));
+    match output.status.code() {
+        Some(0) if value("DEVNAME=").is_some() => Ok(value("UUID=") == Some(&uuid.to_string())),
+        Some(status) if BLKID_NO_VOLUME.contains(&status) => Ok(false),
+        _ => Err(io::Error::other(format!("it has ended with {} and no result", output.status))),
+    }
 }

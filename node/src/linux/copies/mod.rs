@@ -54,7 +54,8 @@ pub async fn is_in_use(path: &Path) -> bool {
 /// write.
 pub async fn latest(path: PathBuf) -> PathBuf {
     let Some((_, area)) = open(&path).await else { return path };
-    let copies = with_uuid(area.header().seal.cluster, &path);
+    let warn = |error: &_| tracing::warn!(%error, "cannot run blkid to look for copies of the volume");
+    let copies = with_uuid(area.header().seal.cluster, &path).inspect_err(warn).unwrap_or_default();
     let mut latest = (path, area);
     for copy in copies {
         if compare(&latest.1, &copy).await == Some(Relation::Newer)
@@ -113,7 +114,7 @@ impl<'a> CopyCheck<'a> {
     /// daemon. [`CopyCheck::after_joining`] must follow.
     ///
     /// # Errors
-    /// The device is outdated, or cannot be read.
+    /// The device is outdated or cannot be read, or the search for its copies has failed.
     pub async fn before_joining(
         device: &Arc<dyn BlockDevice>,
         path: &'a Path,
@@ -153,7 +154,14 @@ impl<'a> CopyCheck<'a> {
         if durable.is_none() && !path.is_file() {
             let uuid = check.area.header().seal.cluster;
             let own = path.to_owned();
-            check.copies = tokio::task::spawn_blocking(move || with_uuid(uuid, &own)).await.unwrap_or_default();
+            let copies = tokio::task::spawn_blocking(move || with_uuid(uuid, &own)).await;
+            check.copies = copies.map_err(std::io::Error::other).flatten().map_err(|error| {
+                MountError::failed(format!(
+                    "cannot mount {}: it may be an outdated copy of another device, and blkid cannot look for that: \
+                     {error}. Install the blkid of util-linux",
+                    path.display()
+                ))
+            })?;
         }
         check.older_copies().await?;
         Ok(Some(check))
