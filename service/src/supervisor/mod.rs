@@ -191,8 +191,9 @@ impl Supervisor {
 
     fn start_unit(&mut self, mut unit: Unit) -> Result<Watch, End> {
         let wait = &mut |time| self.guard.wait(time);
-        // The daemon's sweep logs a failure, and makes up for a missing drop-in.
-        unit.confine(wait)?.ok();
+        // Without its drop-in, systemd could restart the unit after a kill, while the next owner runs it.
+        let confined = unit.confine(wait)?;
+        confined.map_err(|error| not_started(format!("cannot keep systemd from starting {}: {error}", unit.name)))?;
         // A unit whose state is unknown could never be confirmed as stopped.
         unit.is_active(wait)?.map_err(not_started)?;
         self.guard.link.report(&Report::Unit(Box::new(unit.clone())));

@@ -234,6 +234,21 @@ fn only_the_owner_can_start_the_unit_until_the_service_is_removed() {
 }
 
 #[test]
+fn a_unit_that_cannot_get_its_drop_in_does_not_start() {
+    let (_watchdog, cluster) = booted("unit-unconfined", 1, "", &[(SERVER, SLEEP)]);
+    let obstacle = "/run/systemd/system/server.service.d";
+    cluster.run(0, &["touch", obstacle]).ok();
+    let refusal = cluster.service(0, "add", &["app", "--unit", "server"]).status_is(&[1]).stderr;
+    assert!(refusal.contains("cannot keep systemd from starting server"), "{refusal}");
+    assert!(cluster.processes(0, SERVER).is_empty());
+    cluster.run(0, &["rm", obstacle]).ok();
+    cluster.service(0, "enable", &["app"]).ok();
+    cluster.await_owner("app", 0);
+    cluster.service(0, "disable", &["app"]).ok();
+    cluster.end();
+}
+
+#[test]
 fn members_are_killed_without_systemd_the_supervisor_or_the_daemon() {
     // The server has a file open, so its exit waits for a daemon. Its stop command must not run after a kill.
     let program = "ExecStart=/bin/sh -c 'exec sleep 600 >>DIR/open'\nExecStop=/bin/sleep 600\nTimeoutStopSec=1h";
