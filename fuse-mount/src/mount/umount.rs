@@ -1,6 +1,7 @@
 //! Implements the umount helper, which returns only when everything is on disk.
 
 use std::path::Path;
+use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
 use mounts::client::Daemon;
@@ -16,6 +17,8 @@ use crate::system::{mountinfo, syscall, target};
 /// How long an unmount without a daemon waits for the guardian to release the device, and how often it checks.
 const GUARDIAN_EXIT_MAX: Duration = Duration::from_secs(1);
 const POLL: Duration = Duration::from_millis(5);
+/// An unmount that ends within this time prints nothing.
+const QUIET_PERIOD: Duration = Duration::from_secs(3);
 
 /// How to unmount.
 #[derive(Debug, Clone, Copy, Default)]
@@ -88,6 +91,7 @@ pub fn umount(path: &Path, options: UmountOptions) -> Result<Unmounted, MountErr
         // Without fusectl, the mount tables of all processes show it.
         Err(_) => mountinfo::is_in_any_namespace(mount.fs),
     };
+    let _explaining = explain_wait(&mount.source);
     if has_other_mount {
         // A forced unmount has aborted the connection.
         if !options.force && (daemon.is_some() || awaits_daemon(mount.fs)) {
@@ -111,6 +115,23 @@ pub fn umount(path: &Path, options: UmountOptions) -> Result<Unmounted, MountErr
         return Err(MountError::NotClean { device: mount.source, problem });
     }
     Ok(Unmounted::Ended)
+}
+
+/// Prints why the helper waits for the daemon of `device`, unless the result is dropped within [`QUIET_PERIOD`].
+fn explain_wait(device: &Path) -> mpsc::Sender<()> {
+    let (sender, ended) = mpsc::channel();
+    let message = format!(
+        "lunfs: waiting for the daemon to write its changes to {}. If that lasts, check the storage path (dmesg) and \
+         'lunfs status'. An interrupt ends only this wait",
+        device.display()
+    );
+    let explain = move || {
+        if ended.recv_timeout(QUIET_PERIOD) == Err(RecvTimeoutError::Timeout) {
+            eprintln!("{message}");
+        }
+    };
+    std::thread::Builder::new().spawn(explain).ok();
+    sender
 }
 
 fn await_daemon_exit(daemon: Registered) -> Result<(), MountError> {
