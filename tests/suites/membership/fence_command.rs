@@ -206,6 +206,50 @@ fn an_agent_is_not_run_for_a_name_that_two_machines_have() {
     });
 }
 
+#[test]
+fn an_agent_has_not_fenced_a_node_that_goes_on_sending() {
+    let _watchdog = Watchdog::minutes("an agent for the wrong machine", 5);
+    let machines = Machines::new("fence-wrong-machine", 2);
+    let (scratch, disk) = (&machines.scratch, machines.hosts[1].disk());
+    // Without the file vm1.pid, the agent powers off a machine that is not the victim's.
+    let (_, agent) = install_agent(scratch);
+    let [survivor, mut victim] = [0, 1].map(|node| machines.mount_in_foreground(node, "lease=1"));
+    (0..2).for_each(|node| drop(machines.fence(node, "set", &[&agent]).ok()));
+    machines.wait_for_coverage(0, 2, "fence agent");
+    std::fs::write(scratch.path("hang-off-vm1"), "").unwrap();
+    // The pause brings the eviction forward, and the stalled disk hides it from the victim.
+    disk.set(Io::Held);
+    victim.pause();
+    until("the agent runs", WAIT_MAX, || calls(scratch).contains("off vm1"));
+    let logged = victim.lines().len();
+    victim.resume();
+    victim.wait_until("it runs again", |lines| lines[logged..].iter().any(|line| line.contains("lease")));
+    std::fs::remove_file(scratch.path("hang-off-vm1")).unwrap();
+    let has = |lines: &[String], text| lines.iter().any(|line| line.contains(text));
+    survivor.wait_until("the agent has ended", |lines| has(lines, "node fenced") || has(lines, "fencing failed"));
+    let lines = survivor.lines();
+    disk.set(Io::Works);
+    assert!(has(&lines, "has selected another machine") && !has(&lines, "node fenced"), "{lines:#?}");
+}
+
+#[test]
+fn an_unmount_says_why_it_waits_for_a_stalled_disk_also_beside_a_bind_mount() {
+    let _watchdog = Watchdog::minutes("unmounts during a stall", 5);
+    let machines = Machines::new("umount-stalled", 1);
+    let (disk, bound) = (machines.hosts[0].disk(), machines.scratch.path("bound").display().to_string());
+    assert_eq!(machines.mount(0, "commit=3600").0, 0);
+    let script = r#"mkdir "$2"; mount --bind "$1" "$2"; echo text >"$1/file"; echo ready"#;
+    machines.start(0, &["sh", "-ec", script, "sh", &machines.dir(), &bound]).wait_for("ready");
+    for dir in [bound, machines.dir()] {
+        disk.set(Io::Held);
+        let mut umount = machines.start(0, &[need::lunfs().to_str().unwrap(), "umount", &dir]);
+        umount.wait_for("waiting for the daemon to write");
+        disk.set(Io::Works);
+        assert_eq!(umount.wait(), 0);
+    }
+    machines.volume.assert_clean();
+}
+
 /// Starting a saved guest would resume its writes.
 #[test]
 fn a_new_daemon_joins_and_keeps_its_power_although_its_agent_hangs_or_is_misconfigured() {

@@ -173,9 +173,27 @@ impl FencingMember {
             return Err(unusable(AGENT, &reason));
         }
         let turn = lock(target.person.host.boot, "agent", AGENT_WAIT_MAX).await;
-        let member = self.clone();
+        let (member, victim) = (self.clone(), target.node);
         let done = tokio::task::spawn_blocking(move || member.run_agent(&agent, &target, turn.as_ref())).await;
-        done.unwrap_or_else(|_| Err(unusable("fencing", "this node is shutting down")))
+        done.unwrap_or_else(|_| Err(unusable("fencing", "this node is shutting down")))?;
+        self.await_silence(victim).await
+    }
+
+    /// Fails if `victim` goes on sending after the agent has reported its machine as off: its name then selects another
+    /// machine. Takes no time for a victim that has long been silent.
+    async fn await_silence(&self, victim: NodeId) -> Result<(), FenceError> {
+        let times = self.inspect(|node| node.membership().epoch().lease.times());
+        // Datagrams that the machine has sent before it lost power may still be queued.
+        let limit = now().after(times.net_silent());
+        while let Some(last) = self.last_datagram_of(victim.nonce).filter(|at| now().since(*at) < times.net_silent()) {
+            if last > limit {
+                let reason = "the agent reports the machine as off, but the node still sends heartbeats, so the agent \
+                              has selected another machine. Correct the node's name or its entry in the fencing file";
+                return Err(unusable(AGENT, reason));
+            }
+            tokio::time::sleep(LOCK_POLL).await;
+        }
+        Ok(())
     }
 
     /// `turn` is the locked file `BOOT.agent`. Blocks.

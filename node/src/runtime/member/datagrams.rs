@@ -18,9 +18,9 @@ pub(super) struct DatagramState {
     replay_filter: ReplayFilter,
     /// The members that were already logged as unreachable by TCP.
     unreachable: BTreeSet<dlm::NodeId>,
-    /// The source addresses of the latest senders, newest last. A member seldom reads the join requests on the disk, so
-    /// it may know no other address of a joining node.
-    origins: VecDeque<(Nonce, SocketAddr)>,
+    /// The latest senders, newest last, each with the source address and the arrival of its last datagram. A member
+    /// seldom reads the join requests on the disk, so it may know no other address of a joining node.
+    origins: VecDeque<(Nonce, SocketAddr, Tick)>,
 }
 
 /// The most source addresses that are remembered.
@@ -34,9 +34,9 @@ impl DatagramState {
     }
 
     /// Records the source address of an accepted datagram.
-    fn record_origin(&mut self, node: Nonce, address: SocketAddr) {
-        self.origins.retain(|(known, _)| *known != node);
-        self.origins.push_back((node, address));
+    fn record_origin(&mut self, node: Nonce, address: SocketAddr, now: Tick) {
+        self.origins.retain(|(known, ..)| *known != node);
+        self.origins.push_back((node, address, now));
         if self.origins.len() > ORIGINS_MAX {
             self.origins.pop_front();
         }
@@ -44,7 +44,7 @@ impl DatagramState {
 
     /// The source address of a node's last datagram. It allows a reply before the node's published addresses are read.
     pub(super) fn origin(&self, node: Nonce) -> Option<SocketAddrV6> {
-        let (_, address) = self.origins.iter().find(|(known, _)| *known == node)?;
+        let (_, address, _) = self.origins.iter().find(|(known, ..)| *known == node)?;
         Some(published(address.ip(), address.port()))
     }
 }
@@ -81,6 +81,11 @@ impl Member {
         let sources =
             contacts.iter().filter(|(_, answers)| *answers).filter_map(|(peer, _)| state.datagrams.origin(*peer));
         (sources.map(|source| super::address(&source)).collect(), contacts.iter().any(|(_, answers)| !answers))
+    }
+
+    /// When the last membership datagram of `node` has arrived, also after its eviction.
+    pub(crate) fn last_datagram_of(&self, node: Nonce) -> Option<Tick> {
+        self.0.state.lock().datagrams.origins.iter().find(|(known, ..)| *known == node).map(|(.., at)| *at)
     }
 
     pub(crate) fn publish(&self, addresses: &[IpAddr]) {
@@ -121,7 +126,7 @@ fn handle(member: &Member, key: &[u8; 32], bytes: &[u8], address: SocketAddr) ->
             && state.datagrams.replay_filter.accept(&decoded)
             && !state.lacks_stream(decoded.from, member.now())
         {
-            state.datagrams.record_origin(decoded.from, address);
+            state.datagrams.record_origin(decoded.from, address, member.now());
             let input = membership::Input::Received { from: decoded.from, message: decoded.message };
             state.node.handle(Input::Membership(input), member.now());
             member.process_stall_outputs(state);
@@ -161,11 +166,13 @@ mod tests {
         let (mut datagrams, newcomer) = (DatagramState::default(), Nonce(7));
         assert_eq!(datagrams.origin(newcomer), None);
         for port in [1, 2] {
-            datagrams.record_origin(newcomer, SocketAddr::from(([192, 0, 2, 1], port)));
+            datagrams.record_origin(newcomer, SocketAddr::from(([192, 0, 2, 1], port)), Tick(0));
         }
         let origin = datagrams.origin(newcomer).unwrap();
         assert_eq!((origin.ip().to_ipv4_mapped(), origin.port()), (Some([192, 0, 2, 1].into()), 2));
-        (100..200).for_each(|other| datagrams.record_origin(Nonce(other), SocketAddr::from(([192, 0, 2, 2], 1))));
+        for other in 100..200 {
+            datagrams.record_origin(Nonce(other), SocketAddr::from(([192, 0, 2, 2], 1)), Tick(0));
+        }
         assert_eq!((datagrams.origin(newcomer), datagrams.origins.len()), (None, ORIGINS_MAX));
     }
 }

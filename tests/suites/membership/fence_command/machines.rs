@@ -70,6 +70,13 @@ impl Machines {
         command
     }
 
+    /// Starts a program on `node`.
+    pub(crate) fn start(&self, node: usize, words: &[&str]) -> Process {
+        let mut command = self.command(node);
+        command.args(words);
+        self.hosts[node].run(command)
+    }
+
     pub(crate) fn lunfs(&self, node: usize, arguments: &[&str]) -> Outcome {
         let mut command = self.command(node);
         command.arg(need::lunfs()).args(arguments);
