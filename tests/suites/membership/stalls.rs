@@ -231,6 +231,9 @@ fn a_node_records_a_fault_only_if_it_has_lost_its_locks_during_a_pause() {
     let Some(nodes) = Mounts::apart("pause-fault", 2) else { return };
     let lunfs = |node, words: &str| bash(&format!(r#""$1" {words}"#), [need::lunfs(), &nodes.dir(node)]);
     let status = |node| lunfs(node, r#"status "$2""#).stdout;
+    // The note in /run gets lost, as at a reboot.
+    let lose_note = r#"ln -s /nonexistent/note "/run/lunfs/$(blkid -p -s UUID -o value "$1").evicted-note""#;
+    bash(lose_note, [nodes.volume().image()]).ok();
     for (seconds, is_fenced) in [(2000, false), (3000, true)] {
         let processes = Processes::of(&nodes, 0);
         processes.signal("STOP");
@@ -249,6 +252,8 @@ fn a_node_records_a_fault_only_if_it_has_lost_its_locks_during_a_pause() {
     lunfs(0, r#"restart "$2""#).ok();
     assert!(!status(0).contains(FAULT), "{}", status(0));
     nodes.end();
+    // This fails if the host has other files there.
+    std::fs::remove_dir("/var/lib/lunfs").ok();
 }
 
 #[test]
