@@ -74,6 +74,15 @@ impl Mount {
         Self::start(volume, dir, options).wait_until_mounted(volume, dir)
     }
 
+    /// The same with the log filter `filter`.
+    #[track_caller]
+    pub fn traced(volume: &Volume, dir: &Path, options: &str, filter: &str) -> Self {
+        std::fs::create_dir_all(dir).or_else(ignore_dead).unwrap();
+        let mut command = Command::new(binary_named("mount.lunfs"));
+        command.env("LUNFS_LOG", format!("info,{filter}"));
+        Self::spawn(command, volume, dir, options).wait_until_mounted(volume, dir)
+    }
+
     /// The same with another `lunfs` binary than the one under test.
     #[track_caller]
     pub fn foreground_of(program: &Path, volume: &Volume, dir: &Path, options: &str) -> Self {

@@ -109,7 +109,14 @@ impl SuperblockWatch {
         }
         let is_withheld = self.older_seen_at.is_some_and(|at| at.elapsed() < AFTER_LEAVING)
             || present.iter().any(|it| it.version.map_or(epoch.has(it.node), is_before_0_6));
-        if is_in_use || is_withheld {
+        if is_in_use {
+            return None;
+        }
+        if is_withheld {
+            tracing::debug!(
+                members = epoch.members.len(),
+                "the in-use mark is withheld, because an older node may return"
+            );
             return None;
         }
         // The stored roster may not show yet that a node has failed.

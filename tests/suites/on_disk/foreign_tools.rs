@@ -175,18 +175,20 @@ fn the_mark_is_withheld_until_the_last_node_of_an_older_release_is_upgraded() {
     let disk = Disk::new("mark-mixed");
     let mount_old = |dir: &str| Detached::mount_of(&program, disk.volume.image(), disk.scratch.path(dir), "node=old");
     let old = mount_old("old");
-    let new = Detached::mount(disk.volume.image(), disk.scratch.path("new"), "node=new");
+    let new = Mount::traced(&disk.volume, &disk.scratch.path("new"), "node=new", "fuse_mount::daemon::in_use=debug");
     assert!(!disk.is_in_use());
     // The guardian starts the old program again.
     old.crash();
+    let logged = new.log().len();
     old.umount();
     // A node that has marked the volume at its next check would keep the old one out.
-    std::thread::sleep(Duration::from_secs(3));
+    until("the new node has checked the mark", WAIT_MAX, || new.log()[logged..].contains("may return members=1"));
     let old = mount_old("again");
     assert!(!disk.is_in_use());
     old.restart().ok();
     disk.assert_refused_by_gfs2();
-    [old, new].into_iter().for_each(Detached::umount);
+    old.umount();
+    new.umount();
     mount_old("at-rest").umount();
 
     // A new daemon cannot know whether the failed node returns with the same release.
