@@ -211,6 +211,23 @@ fn a_mount_that_sync_does_not_reach_commits_each_change_and_says_so() {
 }
 
 #[test]
+fn a_new_daemon_that_its_anchor_cannot_reach_commits_each_change() {
+    scenario(
+        "anchor-no-socket",
+        r#"
+        unset XDG_RUNTIME_DIR
+        old_kernel_node a "$image"; lunfs sync a; pid=$(daemon a)
+        socket=/run/lunfs/$(mountpoint -d a).sock
+        rm "$socket"; mkdir "$socket"
+        kill -KILL "$pid"; eventually grep -q "because its daemon has no control socket" log
+        fill a/files
+        rmdir "$socket"; crash a; intact a/files
+        umount.lunfs a
+        "#,
+    );
+}
+
+#[test]
 fn an_unmount_is_durable_without_the_helper_and_beside_a_bind_mount() {
     scenario(
         "umount",
