@@ -117,6 +117,7 @@ impl Report {
 
     /// Updates the report of a mount that has ended: it refuses no changes, and no process uses it.
     pub fn mark_unmounted(&mut self) {
+        self.loss.take_if(|loss| loss.is_of_peer);
         if let Some(loss) = &mut self.loss {
             loss.is_refusing = false;
             loss.process_count = 0;

@@ -9,6 +9,10 @@ pub struct Loss {
     pub time_s: u64,
     /// The programs that have lost something get EIO for changes and for the lost files.
     pub is_refusing: bool,
+    /// The node has lost only the locks of mapped files that a peer's failure has revoked. The report ends when their
+    /// holders have closed them.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_of_peer: bool,
     /// The first [`Loss::LISTED_MAX`] lost files.
     pub files: Vec<LostFile>,
     /// The number of all lost files.

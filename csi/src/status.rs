@@ -70,7 +70,8 @@ impl Condition {
             Some(Err(cause)) => ((vec![failure(&place, &cause)], String::new()), None),
             Some(Ok(replies)) => (assess(&place, &mount.source, &replies), replies.faults),
         };
-        let refuses_since_s = faults.and_then(own_loss).filter(|loss| loss.is_refusing).map(|loss| loss.time_s);
+        let refuses_since_s =
+            faults.and_then(own_loss).filter(|loss| loss.is_refusing && !loss.is_of_peer).map(|loss| loss.time_s);
         let (health, summary) = summarize(&problems, &healthy);
         Self {
             is_abnormal: is_full || refuses_since_s.is_some() || !matches!(health, Health::Healthy | Health::Degraded),

@@ -25,7 +25,9 @@ pub(crate) struct FuseFrontend {
     /// this frontend.
     pub(crate) file_locks: Mutex<Option<Arc<FileLocks>>>,
     /// The tracker that is notified when a peer fails.
-    pub(crate) peer_failure_tracker: OnceLock<Weak<Tracker>>,
+    peer_failure_tracker: OnceLock<Weak<Tracker>>,
+    /// The epoch before the first failure that has preceded that tracker.
+    unreported_failure: Mutex<Option<u64>>,
     /// The same tracker, but set only if a new daemon would take over the connection.
     pub(crate) tracker: OnceLock<Weak<Tracker>>,
     pub(crate) epoch: Mutex<Option<Epoch>>,
@@ -51,6 +53,7 @@ impl FuseFrontend {
             platform,
             file_locks: Mutex::default(),
             peer_failure_tracker: OnceLock::new(),
+            unreported_failure: Mutex::default(),
             tracker: OnceLock::new(),
             epoch: Mutex::default(),
             is_writable: true,
@@ -62,6 +65,27 @@ impl FuseFrontend {
     /// `durable` is the last record of the mount's previous daemon.
     pub(crate) fn of_mount(self, is_writable: bool, is_successor: bool, durable: Option<Durable>) -> Self {
         Self { is_writable, is_successor, durable: Mutex::new((durable, None)), ..self }
+    }
+
+    /// Notifies `tracker` of the failures of peers, including those since this node has joined.
+    pub(crate) fn report_failures_to(&self, tracker: &Arc<Tracker>) {
+        // A successor has seen its predecessor fail, and its tracker begins with a recovery window of its own.
+        self.unreported_failure.lock().take_if(|_| tracker.ledger().get(takeover::HeaderField::Incarnation) > 0);
+        self.peer_failure_tracker.set(Arc::downgrade(tracker)).ok();
+        self.report_failures(None);
+    }
+
+    /// `failed_after`: a peer has failed after that epoch.
+    fn report_failures(&self, failed_after: Option<u64>) {
+        let mut unreported = self.unreported_failure.lock();
+        *unreported = unreported.or(failed_after);
+        let Some(tracker) = self.peer_failure_tracker.get().and_then(Weak::upgrade) else { return };
+        if let Some(epoch) = unreported.take() {
+            tracker.on_peer_failed(epoch);
+        }
+        if self.epoch.lock().as_ref().is_some_and(|epoch| epoch.victims.is_empty()) {
+            tracker.on_peers_recovered();
+        }
     }
 
     /// Records the node's durable heartbeat and commit in `ledger` from now on. Must be called before the first
@@ -87,19 +111,21 @@ impl Frontend for FuseFrontend {
         if let Some(locks) = self.locks() {
             locks.release_cached_later();
         }
-        let Some(before) = self.epoch.lock().replace(epoch.clone()) else { return };
-        // An epoch that this node has missed may have evicted a node that was leaving.
-        let is_next = before.number.checked_add(1) == Some(epoch.number);
-        let has_left =
-            |node: NodeId| is_next && before.leaving.contains(node.slot) && epoch.victim(node.slot).is_none();
-        let has_failed = |node: &NodeId| !epoch.has(*node) && !has_left(*node) && Some(*node) != predecessor;
-        let Some(tracker) = self.peer_failure_tracker.get().and_then(Weak::upgrade) else { return };
-        if before.members.iter().any(has_failed) {
-            tracker.on_peer_failed(before.number);
-        }
-        if epoch.victims.is_empty() {
-            tracker.on_peers_recovered();
-        }
+        let before = self.epoch.lock().replace(epoch.clone());
+        let failed_after = match before {
+            Some(before) => {
+                // An epoch that this node has missed may have evicted a node that was leaving.
+                let is_next = before.number.checked_add(1) == Some(epoch.number);
+                let has_left =
+                    |node: NodeId| is_next && before.leaving.contains(node.slot) && epoch.victim(node.slot).is_none();
+                let has_failed = |node: &NodeId| !epoch.has(*node) && !has_left(*node) && Some(*node) != predecessor;
+                before.members.iter().any(has_failed).then_some(before.number)
+            }
+            // This node mounts during a recovery, in which survivors may still have their old locks. The victims still
+            // have their glocks, so the previous epoch is early enough.
+            None => (epoch.members.len() > 1 && !epoch.victims.is_empty()).then(|| epoch.number.saturating_sub(1)),
+        };
+        self.report_failures(failed_after);
     }
 
     fn is_writable(&self) -> bool {

@@ -142,7 +142,7 @@ pub(super) fn attach(
             // swapon(2) would write to the superblock's device.
             handlers.refuse_bmap();
         }
-        let ledger = volume.cluster_node.as_ref().map(|_| Ledger::create().map(Arc::new)).transpose()?;
+        let ledger = volume.cluster_node.as_ref().map(|_| Ledger::create_unswappable().map(Arc::new)).transpose()?;
         if options.single
             && let Some(ledger) = &ledger
         {
@@ -245,7 +245,8 @@ pub(crate) fn watch_peers(node: &ClusterNode, frontend: &FuseFrontend, tracker: 
     let locks = frontend.locks().as_ref().map(Arc::downgrade).unwrap_or_default();
     let peers = PeerLocks { intact_since: node.intact_since(), locks, clock: Arc::clone(&tracker.host.clock) };
     tracker.peers.set((Box::new(peers), (fs.major, fs.minor))).ok();
-    frontend.peer_failure_tracker.set(Arc::downgrade(tracker)).ok();
+    frontend.report_failures_to(tracker);
+    tracker.follow_holders();
 }
 
 pub(super) fn log_start(plan: &MountPlan<'_>, fs: FsId, inheritance: Option<&Inheritance>) {

@@ -73,8 +73,8 @@ impl TrackedService for TrackedHandlers {
         self.handlers.forget(node, 1);
     }
 
-    fn write_refused(&self, node: FuseNodeId, range: Range<u64>) {
-        self.handlers.coherence.on_write_refused(node, &range);
+    fn discard_pages(&self, node: FuseNodeId, range: Range<u64>) {
+        self.handlers.coherence.discard_pages(node, &range);
     }
 
     fn unsynced(&self, node: FuseNodeId) -> UnsyncedState {

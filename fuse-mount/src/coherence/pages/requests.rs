@@ -281,8 +281,8 @@ impl Coherence {
         written
     }
 
-    /// Drops the pages of a write-through that is about to fail without having been executed.
-    pub(crate) fn on_write_refused(&self, node: FuseNodeId, range: &Range<u64>) {
+    /// Drops pages in the background, such as those of a write-through that fails without having been executed.
+    pub(crate) fn discard_pages(&self, node: FuseNodeId, range: &Range<u64>) {
         if let Some(cache) = self.shared() {
             cache.discard_unwritten(node, range);
         }

@@ -4,22 +4,29 @@
 //! peer's last stores may be lost although its synced writes are not, and a survivor would overwrite committed frames.
 //!
 //! So if a file is locked and mapped here, and the peer may have held its glock exclusively, its handles are revoked
-//! and its shared locks released. An exclusive lock stays, because its holder may write other files. If the peer did
-//! not hold the glock, it has synced everything that the memory describes.
+//! and its shared locks released, and their [holders](super::holders) are refused. An exclusive lock stays, because its
+//! holder may have writes in flight. If the peer did not hold the glock, it has synced all that the memory describes.
 //!
 //! A process that is just starting can still find one of the old locks, and trust the memory. Therefore, during the
 //! *recovery window*, from the failure until shortly after the recovery, a file is also examined if a process tests its
-//! locks and then takes a shared one. A revoked file then gets no shared lock until a process has had an exclusive one.
+//! locks. The examination follows its shared lock, however late that comes. During the window, a revoked file gets no
+//! shared lock until a process has had an exclusive one.
+//!
+//! mmap(2) sends no request. So a file that no process had mapped is examined again at each READ for the page cache,
+//! and at each further lock, because a read(2) may have cached its pages.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::future::{BoxFuture, join_all};
 
 use super::Tracker;
 use super::inodes::{Inodes, untagged};
+use super::refusal::BLOCKED_MAX;
 use crate::kernel::{AdvisoryLock, FuseNodeId, LockKind};
+use crate::programs::Author;
 
 /// How long a decision waits for `/proc`, which may in turn wait for a READ of the file.
 const DECIDE_MAX: Duration = Duration::from_secs(3);
@@ -58,11 +65,13 @@ impl MappingRecovery {
 impl Tracker {
     /// Handles the failure of a peer after `epoch`, before any of its glocks is granted to another node.
     pub(crate) fn on_peer_failed(self: &Arc<Self>, epoch: u64) {
-        let locked = self.inodes.lock().locked_files();
+        let inodes = self.inodes.lock();
+        let locked = inodes.locked_files();
         let mut recovery = self.mapping_recovery.lock();
-        if self.now() >= recovery.until {
+        if self.now() >= recovery.until && !inodes.has_test_before(recovery.until) {
             recovery.epoch = epoch;
         }
+        drop(inodes);
         recovery.until = Duration::MAX;
         recovery.failures += 1;
         recovery.files.retain(|id, _| locked.contains(id));
@@ -109,36 +118,52 @@ impl Tracker {
         }
     }
 
-    /// Revokes the `files` that `thread`, or else any process, has mapped.
-    async fn revoke_if_mapped(self: &Arc<Self>, files: Vec<FuseNodeId>, thread: Option<u32>) {
-        let Some((_, device)) = self.peers.get().filter(|_| !files.is_empty()) else { return };
-        let device = *device;
-        let mapped = self.inspect(move |tracker| {
-            let processes = &tracker.host.processes;
-            let pids = thread.map_or_else(|| processes.all(), |thread| vec![thread]);
-            let mappings = pids.into_iter().flat_map(|pid| processes.mappings(pid, device));
-            mappings.filter(|it| it.is_shared).map(|it| it.inode).collect::<HashSet<u64>>()
-        });
-        let mapped = mapped.await.unwrap_or_default();
-        for id in files.into_iter().filter(|id| mapped.contains(&untagged(*id).0)) {
-            self.revoke_mapped(id);
-        }
+    /// Those of `files` that `thread`, or else any process, has mapped. Blocks.
+    fn mapped(&self, mut files: Vec<FuseNodeId>, thread: Option<u32>) -> Vec<FuseNodeId> {
+        let Some((_, device)) = self.peers.get() else { return Vec::new() };
+        let processes = &self.host.processes;
+        let pids = thread.map_or_else(|| processes.all(), |thread| vec![thread]);
+        let mappings = pids.into_iter().flat_map(|pid| processes.mappings(pid, *device));
+        let mapped: BTreeSet<u64> = mappings.filter(|it| it.is_shared).map(|it| it.inode).collect();
+        files.retain(|id| mapped.contains(&untagged(*id).0));
+        files
     }
 
-    fn revoke_mapped(&self, id: FuseNodeId) {
+    /// Revokes the `files` that `thread`, or else any process, has mapped.
+    async fn revoke_if_mapped(self: &Arc<Self>, files: Vec<FuseNodeId>, thread: Option<u32>) {
+        if files.is_empty() {
+            return;
+        }
+        let found = self.inspect(move |tracker| {
+            let mapped = tracker.mapped(files, thread);
+            let unknown = tracker.inodes.lock().with_unknown_holders(&mapped);
+            (mapped, if unknown.is_empty() { BTreeMap::new() } else { tracker.users_of(&unknown, |_| true) })
+        });
+        let (mapped, users) = found.await.unwrap_or_default();
+        for id in mapped {
+            self.revoke_mapped(id, &users);
+        }
+        self.follow_holders();
+    }
+
+    fn revoke_mapped(&self, id: FuseNodeId, users: &BTreeMap<u32, Author>) {
         let revoke = |inodes: &mut Inodes| {
             let mut recovery = self.mapping_recovery.lock();
             *recovery.files.get_mut(&id).filter(|status| **status != MappingStatus::Revoked)? = MappingStatus::Revoked;
+            if !self.admits_holders.load(Ordering::Relaxed) {
+                inodes.refuse_holders(id, users);
+            }
             Some(inodes.end_shared_locks(id))
         };
         let Some(locks) = self.update(revoke).flatten() else { return };
+        self.service.discard_pages(untagged(id), 0..u64::MAX);
         for (handle, lock) in locks {
             self.unlock(id, handle, lock);
         }
         let path = String::from_utf8_lossy(&self.service.path(untagged(id))).into_owned();
         tracing::error!(
             inode = untagged(id).0, path = %path.escape_debug(),
-            "a failed node may have lost stores to a file that is mapped here; its programs get EIO or SIGBUS until they reopen it"
+            "a failed node may have lost stores to a file that is mapped here; its programs get EIO or SIGBUS until they have closed it; see 'lunfs status'"
         );
     }
 
@@ -167,10 +192,11 @@ impl Tracker {
             return false;
         }
         inodes.changes.locate(id, || self.service.path(untagged(id)));
+        let tested_at = inodes.take_test(handle);
         let mut recovery = self.mapping_recovery.lock();
         if !inodes.has_locks(id) || recovery.files.get(&id) == Some(&MappingStatus::Revoked) {
             recovery.files.remove(&id);
-            if lock.kind == LockKind::Shared && inodes.has_tested(handle) && self.now() < recovery.until {
+            if lock.kind == LockKind::Shared && tested_at.is_some_and(|time| time < recovery.until) {
                 let status = MappingStatus::Unexamined(recovery.epoch);
                 recovery.files.insert(id, status);
             }
@@ -179,21 +205,38 @@ impl Tracker {
         true
     }
 
-    /// Whether the reply to a thread's READ may bring pages into the kernel.
-    pub(super) async fn may_fill_pages(self: &Arc<Self>, id: FuseNodeId, handle: u64, thread: u32) -> bool {
+    /// The examination that must precede a thread's use of the file, if any.
+    fn examination(self: &Arc<Self>, id: FuseNodeId, thread: u32) -> Option<BoxFuture<'_, ()>> {
         let status = self.mapping_recovery.lock().files.get(&id).copied();
-        let decision: Option<BoxFuture<'_, ()>> = match status {
-            Some(MappingStatus::Unexamined(epoch)) => Some(Box::pin(self.examine(vec![(id, epoch)]))),
-            Some(MappingStatus::Unmapped) if self.inodes.lock().has_locks(id) => {
+        match status? {
+            MappingStatus::Unexamined(epoch) => Some(Box::pin(self.examine(vec![(id, epoch)]))),
+            MappingStatus::Unmapped if self.inodes.lock().has_locks(id) => {
                 Some(Box::pin(self.revoke_if_mapped(vec![id], Some(thread))))
             }
             _ => None,
-        };
-        if let Some(decision) = decision
-            && self.host.clock.timeout(DECIDE_MAX, decision).await.is_none()
+        }
+    }
+
+    /// Whether the reply to a thread's READ may bring pages into the kernel.
+    pub(super) async fn may_fill_pages(self: &Arc<Self>, id: FuseNodeId, handle: u64, thread: u32) -> bool {
+        if let Some(examination) = self.examination(id, thread)
+            && self.host.clock.timeout(DECIDE_MAX, examination).await.is_none()
         {
             return false;
         }
-        !self.inodes.lock().is_revoked(handle)
+        !self.inodes.lock().is_revoked(handle) && !self.outlasts_release(|inodes| inodes.has_revoked_mapping(id)).await
+    }
+
+    /// Whether a thread may request a lock of the file.
+    pub(super) async fn may_lock(self: &Arc<Self>, id: FuseNodeId, handle: u64, thread: u32) -> bool {
+        let Some(examination) = self.examination(id, thread).filter(|_| self.inodes.lock().has_locks(id)) else {
+            return true;
+        };
+        let decision = async {
+            if self.inspect(move |tracker| !tracker.mapped(vec![id], Some(thread)).is_empty()).await == Ok(true) {
+                examination.await;
+            }
+        };
+        self.host.clock.timeout(BLOCKED_MAX, decision).await.is_some() && !self.inodes.lock().is_revoked(handle)
     }
 }

@@ -28,8 +28,13 @@ const SEARCH_POLL: Duration = Duration::from_millis(50);
 const REFRESH_EVERY: Duration = Duration::from_millis(500);
 const REFRESH_EVERY_MAX: Duration = Duration::from_secs(3);
 /// The kernel releases the files of a process shortly after its exit.
-const RELEASE_MAX: Duration = Duration::from_millis(250);
-const RELEASE_POLL: Duration = Duration::from_millis(5);
+pub(super) const RELEASE_MAX: Duration = Duration::from_millis(250);
+pub(super) const RELEASE_POLL: Duration = Duration::from_millis(5);
+
+/// The pause after a scan of `/proc` that has taken `scan`.
+pub(super) fn refresh_pause(scan: Duration) -> Duration {
+    (scan * 20).clamp(REFRESH_EVERY, REFRESH_EVERY_MAX)
+}
 
 impl Tracker {
     /// Starts `work` on a thread that may block on `/proc`.
@@ -125,11 +130,11 @@ impl Tracker {
 
     /// The loss on record for this mount, with the refused processes.
     pub(crate) fn loss(&self) -> Option<Loss> {
-        let loss = self.inodes.lock().losses.report()?;
+        let own = self.inodes.lock().losses.report();
         let mut processes = self.refused.members();
         let process_count = processes.len();
         processes.truncate(Loss::LISTED_MAX);
-        Some(Loss { processes, process_count, ..loss })
+        self.with_holders(own.map(|loss| Loss { processes, process_count, ..loss }))
     }
 
     pub(crate) fn refused_processes(&self) -> Vec<u32> {
@@ -147,6 +152,7 @@ impl Tracker {
         self.update(|inodes| {
             self.lift(inodes);
             inodes.losses.clear();
+            inodes.admit_holders();
             inodes.clear_sync_errors();
         })?;
         tracing::warn!(files = loss.file_count, processes = loss.process_count, "an operator has cleared the loss");
@@ -159,7 +165,7 @@ impl Tracker {
         while self.is_refusing() && !self.is_closed() {
             let started = self.now();
             self.inspect(Self::refresh_refusal).await.ok();
-            let pause = REFRESH_EVERY.max(self.now().saturating_sub(started) * 20).min(REFRESH_EVERY_MAX);
+            let pause = refresh_pause(self.now().saturating_sub(started));
             if self.is_refusing() {
                 self.host.clock.timeout(pause, ended.changed()).await;
             }
@@ -225,16 +231,8 @@ impl Tracker {
                 _ => return Some("its process cannot be inspected in time"),
             }
         }
-        let released = async {
-            while self.inodes.lock().refuses_all(files) {
-                self.host.clock.sleep(RELEASE_POLL).await;
-            }
-        };
-        self.host
-            .clock
-            .timeout(RELEASE_MAX, released)
+        self.outlasts_release(|inodes| inodes.refuses_all(files))
             .await
-            .is_none()
             .then_some("a descriptor with a loss is still open")
     }
 }

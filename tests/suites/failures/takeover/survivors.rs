@@ -157,3 +157,129 @@ fn a_survivor_keeps_a_mapping_that_the_failed_node_has_only_read() {
     drop(peer);
     pair.end();
 }
+
+/// The kernel reports EFAULT where the program itself would get SIGBUS.
+const READ_INDEX: &str = "os.write(os.pipe()[1], maps['index'])";
+const MAP_INDEX: &str = "type(maps.setdefault('index', mmap.mmap(fd('index'), 8)))";
+const TEST_INDEX: &str = "lock('index', fcntl.F_WRLCK, 0, 1, fcntl.F_GETLK)";
+const LOCK_INDEX: &str = "lock('index', fcntl.F_RDLCK, 0, 1)";
+
+impl Pair {
+    /// A program of the node with an unwritten store to the shared memory `index`.
+    fn writer_of_index(&self) -> Program {
+        let mut writer = Program::on(self.node.dir());
+        writer.succeeds(&[LOCK_INDEX, MAP_INDEX, "maps['index'].write(b'DIRTY')"]);
+        writer
+    }
+
+    /// Waits until the peer's status lists exactly `programs` for a restart, and returns its first line.
+    #[track_caller]
+    fn peer_lists(&self, programs: &[&Program]) -> String {
+        let mut text = String::new();
+        until("status lists the holders", WAIT_MAX, || {
+            text = run(need::lunfs(), ["status".as_ref(), self.peer.dir().as_os_str()]).stdout;
+            let is_listed = |program: &&Program| text.contains(&format!("(PID {})", program.pid()));
+            text.matches("(PID ").count() == programs.len()
+                && programs.iter().all(is_listed)
+                && text.contains("revoked") != programs.is_empty()
+        });
+        text.lines().next().unwrap().to_owned()
+    }
+}
+
+#[test]
+fn a_program_that_has_lost_a_shared_lock_changes_nothing_until_it_has_closed_the_file() {
+    need::linux_at_least((5, 14), "shared mappings");
+    let pair = Pair::new("survivor-holders");
+    for name in ["index", "log"] {
+        pair.file(name, "original");
+    }
+    let [mut mapper, mut reader, mut bystander] = [(); 3].map(|()| Program::on(pair.peer.dir()));
+    mapper.succeeds(&[LOCK_INDEX, MAP_INDEX, READ_INDEX, "fd('log')"]);
+    reader.succeeds(&["fd('index', os.O_RDONLY)", LOCK_INDEX]);
+    let writer = pair.writer_of_index();
+    pair.without_daemon(|| drop(writer));
+    bystander.succeeds(&["lock('index', fcntl.F_WRLCK, 0, 1, fcntl.F_SETLKW)", "write('other', '')"]);
+
+    let changes = ["os.write(fd('log'), b'x')", "write('other', 'x')", "os.mkdir(at('made'))"];
+    for program in [&mut mapper.sibling(pair.peer.dir()), &mut mapper, &mut reader] {
+        program.gets("EIO", &changes);
+        program.gets("original", &["read('log')"]);
+    }
+    assert!(pair.peer_lists(&[&mapper, &reader]).contains("DEGRADED"));
+    // The pages of another process would revive the revoked mapping.
+    bystander.succeeds(&[MAP_INDEX]);
+    bystander.gets("EFAULT", &[READ_INDEX]);
+    mapper.gets("EFAULT", &[READ_INDEX]);
+    bystander.gets("EIO", &["os.pwrite(fd('index'), b'x' * 4096, 0)"]);
+    until("the page of the failed write is gone", WAIT_MAX, || mapper.eval(READ_INDEX) == "EFAULT");
+
+    drop(reader);
+    pair.peer_lists(&[&mapper]);
+    for close in ["maps.pop('index').close()", "os.close(files.pop('index'))"] {
+        mapper.eval(close);
+    }
+    mapper.succeeds(&changes);
+    bystander.gets("8", &[READ_INDEX]);
+    pair.peer_lists(&[]);
+    drop((mapper, bystander));
+    pair.end();
+}
+
+#[test]
+fn the_refusal_of_a_holder_outlasts_a_restart_of_the_daemon_and_ends_with_clear() {
+    need::linux_at_least((5, 14), "shared mappings");
+    let pair = Pair::new("survivor-restart");
+    pair.file("index", "original");
+    let third = Detached::mount(pair.volume.image(), pair.scratch.path("third"), "node=third");
+    let mut holder = Program::on(third.dir());
+    holder.succeeds(&[LOCK_INDEX, MAP_INDEX, READ_INDEX]);
+    let writer = pair.writer_of_index();
+    pair.without_daemon(|| drop(writer));
+    pair.peer_lists(&[&holder]);
+    third.restart().ok();
+    holder.gets("EIO", &["write('other', '')"]);
+    pair.peer_lists(&[&holder]);
+    run(need::lunfs(), ["clear".as_ref(), third.dir().as_os_str()]).ok();
+    holder.succeeds(&["write('other', '')"]);
+    pair.peer_lists(&[]);
+    drop(holder);
+    third.umount();
+    pair.end();
+}
+
+#[test]
+fn a_process_that_stalls_after_it_has_found_the_lock_of_a_failed_node_cannot_use_the_memory() {
+    need::linux_at_least((5, 14), "shared mappings");
+    let pair = Pair::new("survivor-stalled");
+    pair.file("index", "original");
+    let (mut writer, mut stalled) = (pair.writer_of_index(), Program::on(pair.peer.dir()));
+    stalled.gets("(0, 0, 1)", &[TEST_INDEX]);
+    writer.succeeds(&["maps['index'].write(b'!')"]);
+    pair.without_daemon(|| drop(writer));
+    // The recovery window ends by time alone.
+    std::thread::sleep(Duration::from_millis(2500));
+    stalled.succeeds(&[LOCK_INDEX, MAP_INDEX]);
+    stalled.gets("EFAULT", &[READ_INDEX]);
+    drop(stalled);
+    pair.end();
+}
+
+#[test]
+fn a_process_that_maps_cached_pages_of_outdated_memory_gets_no_further_lock() {
+    need::linux_at_least((5, 14), "shared mappings");
+    let pair = Pair::new("survivor-cached");
+    pair.file("index", "original");
+    let [mut attaching, mut reader] = [(); 2].map(|()| Program::on(pair.peer.dir()));
+    attaching.succeeds(&["fd('index', os.O_RDONLY)", LOCK_INDEX]);
+    // It is opened before the contention, so its reads are cached.
+    reader.succeeds(&["fd('index', os.O_RDONLY)"]);
+    let writer = pair.writer_of_index();
+    pair.without_daemon(|| drop(writer));
+    reader.succeeds(&["os.pread(fd('index'), 8, 0)"]);
+    attaching.succeeds(&["type(maps.setdefault('index', mmap.mmap(fd('index'), 8, prot=mmap.PROT_READ)))"]);
+    attaching.gets("EIO", &["lock('index', fcntl.F_RDLCK, 2, 1)"]);
+    until("the cached pages are gone", WAIT_MAX, || attaching.eval(READ_INDEX) == "EFAULT");
+    drop((attaching, reader));
+    pair.end();
+}

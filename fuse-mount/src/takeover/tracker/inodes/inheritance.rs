@@ -27,12 +27,24 @@ impl Inodes {
         let aliases = Default::default();
         let unsynced = HashSet::new();
         let lost_locks = HashSet::new();
+        let revoked_mappings = BTreeSet::new();
         let locks = RecordedLocks::load(Arc::clone(&ledger));
         let changes = Changes::load(Arc::clone(&ledger));
         let losses = Losses::load(Arc::clone(&ledger));
         let sync_errors = SyncErrors::load(&ledger);
-        let mut all =
-            Self { ledger, inodes, handles, aliases, unsynced, lost_locks, locks, sync_errors, changes, losses };
+        let mut all = Self {
+            ledger,
+            inodes,
+            handles,
+            aliases,
+            unsynced,
+            lost_locks,
+            revoked_mappings,
+            locks,
+            sync_errors,
+            changes,
+            losses,
+        };
         for record in all.ledger.records(LedgerTable::Inodes) {
             let id = FuseNodeId(record.get(ID));
             let inherited = record.get(LOOKUPS);
@@ -70,7 +82,7 @@ impl Inodes {
             let of_old_release =
                 || authors::record(&self.ledger, ProgramId::Process(pid), false, authors::MAPPER, handle);
             let mapper = mappers.remove(&handle).unwrap_or_else(|| Vec::from_iter((pid != 0).then(of_old_release)));
-            self.insert_handle(Handle { record, mapper });
+            self.insert_handle(Handle::new(record, mapper));
         }
         self.ledger.free_all(LedgerTable::Processes, mappers.into_values().flatten());
     }

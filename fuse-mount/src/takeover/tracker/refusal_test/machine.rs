@@ -230,7 +230,7 @@ impl TrackedService for Machine {
 
     fn release(&self, _: FuseNodeId) {}
 
-    fn write_refused(&self, _: FuseNodeId, _: Range<u64>) {}
+    fn discard_pages(&self, _: FuseNodeId, _: Range<u64>) {}
 
     fn unsynced(&self, node: FuseNodeId) -> UnsyncedState {
         let state = self.lock();

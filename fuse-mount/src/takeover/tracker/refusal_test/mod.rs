@@ -8,6 +8,7 @@
 
 mod machine;
 mod mount;
+mod mounting;
 mod slow_search;
 mod stopping;
 

@@ -33,7 +33,7 @@ impl Program {
         let size = || [kernel_size(file, descriptor.inode.size())];
         self.complete(at_grant, &size());
         if self.hold((file, is_flock), kind).await {
-            self.check_refusal(&descriptor, kind).await;
+            self.check_refusal(&descriptor).await;
         } else if self.sim().plan.is_calm() {
             self.complete(at_release, &size());
         }
@@ -70,12 +70,11 @@ impl Program {
         is_displaced.load(Ordering::Relaxed)
     }
 
-    /// The failure of a peer ends the shared locks of a mapped file, and fails only that file.
-    async fn check_refusal(&self, locked: &File, kind: LockKind) {
+    async fn check_refusal(&self, locked: &File) {
         let thread = &self.thread;
         let touch = async { thread.change(&thread.walk(&[layout::BALLAST]).await?, layout::OLD_MTIME).await };
         self.sim().count("lost locks");
-        if thread.sync(locked, true).await.is_ok() || kind == LockKind::Exclusive && touch.await.is_ok() {
+        if thread.sync(locked, true).await.is_ok() || touch.await.is_ok() {
             self.sim().fail(format!(
                 "thread {} of process {} goes on without its lock",
                 thread.id, thread.kernel.process.pid
