@@ -37,6 +37,18 @@ pub struct LostFile {
     pub changes: bool,
     /// File locks were lost.
     pub locks: bool,
+    /// The inode of a file that has lost changes and still exists. It identifies the file after a rename.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub inode: Option<LostInode>,
+}
+
+/// The identity of a file.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct LostInode {
+    /// Its inode number.
+    pub number: u64,
+    /// It differs for a later file with that number.
+    pub generation: u64,
 }
 
 /// A process of the node.

@@ -1,6 +1,6 @@
 //! Checks syncs against the losses in the [fault table](super::faults) for which no daemon answers. The table lists
-//! paths, and cannot tell that a file has been rewritten. So such a loss fails syncs of the volume, and fsyncs of
-//! commands like sync(1), until it is cleared.
+//! paths and inodes, and cannot tell that a file has been rewritten. So such a loss fails syncs of the volume, and
+//! fsyncs of commands like sync(1), until it is cleared.
 
 use std::io;
 use std::sync::{Arc, Weak};
@@ -13,7 +13,7 @@ use mounts::faults::table::FaultTable;
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 
-use crate::control::loss::Loss;
+use crate::control::loss::{Loss, LostInode};
 use crate::kernel::FuseNodeId;
 use crate::takeover::SyncCheck;
 
@@ -65,11 +65,13 @@ impl RecordedLosses {
 
     /// Whether `check` covers one of `losses`.
     pub(super) fn covers(&self, losses: &[Loss], check: SyncCheck) -> bool {
-        let SyncCheck::File { node, is_new, includes_path: true, .. } = check else {
+        let SyncCheck::File { node, generation, is_new, includes_path: true } = check else {
             return check == SyncCheck::Volume && !losses.is_empty();
         };
         let found = self.fs.upgrade().and_then(|fs| fs.path_of_lock(Name { kind: Kind::Inode, number: node }));
         let path = if node == FuseNodeId::ROOT.0 { b"/".to_vec() } else { found.unwrap_or_default() };
-        losses.iter().any(|loss| covers(loss, &String::from_utf8_lossy(&path), is_new))
+        let has_inode =
+            |loss: &Loss| loss.files.iter().any(|it| it.inode == Some(LostInode { number: node, generation }));
+        losses.iter().any(|loss| has_inode(loss) || covers(loss, &String::from_utf8_lossy(&path), is_new))
     }
 }

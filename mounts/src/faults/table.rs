@@ -144,7 +144,7 @@ mod tests {
             paths in proptest::collection::vec("(?s).{0,600}", 1..50),
             (at, byte) in any::<(proptest::sample::Index, u8)>(),
         ) {
-            let file = |path: &String| LostFile { path: shortened(path), changes: true, locks: false };
+            let file = |path: &String| LostFile { path: shortened(path), changes: true, locks: false, inode: None };
             let loss = Loss { files: paths.iter().map(file).collect(), file_count: paths.len(), ..Loss::default() };
             let report = Report { loss: Some(loss.clone()), ..Report::default() };
             let mut content = Record::provisional(u64::MAX, report).encode();

@@ -101,7 +101,7 @@ impl Tracker {
                 path => String::from_utf8_lossy(&path).into_owned(),
             };
             if loss.files.iter().all(|file| file.path != path) {
-                loss.files.push(LostFile { path, changes: false, locks: true });
+                loss.files.push(LostFile { path, changes: false, locks: true, inode: None });
                 loss.file_count += 1;
             }
         }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 use std::time::SystemTime;
 
-use control::loss::{Loss, LostFile};
+use control::loss::{Loss, LostFile, LostInode};
 
 use super::subject::{ENFORCED, ENTRY, LOST_CHANGES, LOST_LOCKS, LossSubject, hash};
 use crate::kernel::FuseNodeId;
@@ -35,6 +35,12 @@ pub(super) fn path_of(subject: LossSubject) -> String {
         path if path.is_empty() => format!("inode {}", subject.node().0),
         path => String::from_utf8_lossy(&path).into_owned(),
     }
+}
+
+/// The inode of a file with lost changes, unless it is stale.
+pub(super) fn inode_of(subject: LossSubject) -> Option<LostInode> {
+    let inode = LostInode { number: subject.node().0, generation: subject.detail() };
+    (subject.has(LOST_CHANGES) && !subject.has(ENTRY) && inode.generation != u64::MAX).then_some(inode)
 }
 
 impl Losses {
@@ -94,6 +100,7 @@ impl Losses {
             *is_enforced |= subject.has(ENFORCED);
             file.changes |= subject.has(LOST_CHANGES);
             file.locks |= subject.has(LOST_LOCKS);
+            file.inode = file.inode.max(inode_of(*subject));
         }
         let count = files.len();
         let mut files = Vec::from_iter(files);

@@ -252,6 +252,10 @@ fn the_sync_of_a_lost_file_still_fails_after_its_node_has_unmounted() {
     check(pair.peer.dir(), 1);
     pair.node.umount();
     check(pair.peer.dir(), 1);
+    let [lost, moved] = ["lost", "moved"].map(|name| pair.peer.path(name));
+    fs::rename(&lost, &moved).unwrap();
+    run("sync", [&moved]).status_is(&[1]);
+    fs::rename(&moved, &lost).unwrap();
     pair.node = Detached::mount(pair.volume.image(), pair.scratch.path("again"), "node=node");
     check(pair.node.dir(), 1);
     pair.lunfs("clear").ok();

@@ -107,6 +107,9 @@ fn a_loss_stays_on_record_if_its_mount_ends_without_a_new_daemon() {
     pair.node = Detached::mount(pair.volume.image(), pair.scratch.path("again"), "node=node");
     sync(&pair.node.path("lost"), 1);
     assert_eq!(pair.lost_paths(), ["/lost"]);
+    fs::rename(pair.peer.path("lost"), pair.peer.path("moved")).unwrap();
+    sync(&pair.node.path("moved"), 1);
+    fs::rename(pair.peer.path("moved"), pair.peer.path("lost")).unwrap();
     pair.lunfs("clear").ok();
     pair.check_peer(0);
     pair.end();

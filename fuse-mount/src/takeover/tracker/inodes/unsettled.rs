@@ -3,13 +3,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use control::loss::{Loss, LostFile};
+use control::loss::{Loss, LostFile, LostInode};
 use mounts::faults::{now_s, shortened};
 
 use super::super::authors;
-use super::super::losses::path_of;
+use super::super::losses::{inode_of, path_of};
 use super::super::subject::{ENTRY, LOST_CHANGES, LossSubject, PENDING};
-use super::{FLAGS, ID, IS_DIRECTORY, NODE, UNSYNCED, untagged};
+use super::{FLAGS, GENERATION, ID, IS_DIRECTORY, NEW, NODE, STALE, UNSYNCED, untagged};
 use crate::kernel::FuseNodeId;
 use crate::takeover::ledger::{HeaderField, Ledger, LedgerTable, state};
 
@@ -47,15 +47,26 @@ pub(crate) fn unsettled_loss(ledger: &Ledger) -> Option<Loss> {
         return None;
     }
     let files: BTreeMap<_, _> = subjects.iter().filter(|it| !it.has(ENTRY)).map(|it| (it.node(), *it)).collect();
-    let path = |id: &FuseNodeId| files.get(id).map_or_else(|| format!("inode {}", untagged(*id).0), |it| path_of(*it));
-    let lost = subjects.iter().filter(|it| it.has(PENDING | LOST_CHANGES)).map(|it| path_of(*it));
-    let paths: BTreeSet<String> = lost.chain(unwritten.iter().map(path)).collect();
+    // Another file can get the number and the generation of one whose creation is lost.
+    let existing = ledger.records(LedgerTable::Inodes).into_iter().filter(|it| it.get(FLAGS) & (NEW | STALE) == 0);
+    let generations: BTreeMap<_, _> = existing.map(|it| (FuseNodeId(it.get(ID)), it.get(GENERATION))).collect();
+    let identify = |id| Some(LostInode { number: untagged(id).0, generation: *generations.get(&id)? });
+    let path = |id| files.get(&id).map_or_else(|| format!("inode {}", untagged(id).0), |it| path_of(*it));
+    let lost = subjects.iter().filter(|it| it.has(PENDING | LOST_CHANGES)).map(|it| {
+        let inode = if it.has(ENTRY | LOST_CHANGES) { inode_of(*it) } else { identify(it.node()) };
+        (path_of(*it), inode)
+    });
+    let mut paths = BTreeMap::<String, Option<LostInode>>::new();
+    for (path, inode) in lost.chain(unwritten.iter().map(|id| (path(*id), identify(*id)))) {
+        let known = paths.entry(path).or_default();
+        *known = inode.or(*known);
+    }
     let unlisted = usize::try_from(ledger.get(HeaderField::LostUnlisted)).unwrap_or(0);
-    let describe = |path: &String| LostFile { path: shortened(path), changes: true, locks: false };
+    let describe = |(path, inode): (String, _)| LostFile { path: shortened(&path), changes: true, locks: false, inode };
     Some(Loss {
         time_s: now_s(),
-        files: paths.iter().take(Loss::LISTED_MAX).map(describe).collect(),
         file_count: paths.len().saturating_add(unlisted),
+        files: paths.into_iter().take(Loss::LISTED_MAX).map(describe).collect(),
         ..Loss::default()
     })
 }
