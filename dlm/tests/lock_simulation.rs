@@ -67,6 +67,12 @@ fn a_deadlock_through_a_reclaimed_range_is_found() {
     assert_eq!(simulation::run_extended(294_022_576, false).violation, None);
 }
 
+/// In this run, a holder of EX is offered a successor while its output `Evicted`, which stops it, is not yet polled.
+#[test]
+fn a_stopped_node_does_not_resume() {
+    assert_eq!(simulation::run_extended(1_674_874_225, false).violation, None);
+}
+
 /// A member that also sends invalid messages is reported, and all invariants still hold.
 #[test]
 fn protocol_violations_are_reported_and_harmless() {

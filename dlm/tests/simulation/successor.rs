@@ -24,6 +24,10 @@ impl Simulation {
             return false;
         }
         self.drain(victim);
+        // An output `Evicted` that was not yet polled has stopped the node, and its LVBs count as lost.
+        if !self.nodes[&victim].alive {
+            return false;
+        }
         let Some(successor) = self.admit() else { return false };
         self.trace(|| format!("node {victim} resumes as {successor}"));
         let old = self.nodes.get_mut(&victim).unwrap();
