@@ -70,7 +70,7 @@ mutant::declare! {
         GrantedWhileLeaving,
         /// A node that demotes a lock while there is no master does not report the LVB to the next one.
         ValueForgottenMeanwhile,
-        /// A leaving master reports an LVB that a holder of PW or EX may have changed.
+        /// A leaving master still reports an LVB after the failure of a holder of PW or EX.
         SetterIgnored,
         /// A master grants other owners a range that its owner still relies on holding exclusively.
         ExclusiveRangeTakenAway,

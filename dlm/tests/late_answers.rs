@@ -180,6 +180,110 @@ fn request_cancelled_while_master_leaves_may_be_granted() {
     assert!(value.valid && value.bytes[..] == *b"new", "{value:?}");
 }
 
+/// The LVB that `node` is granted with a new lock in PR, if it is valid.
+fn valid_value(net: &mut Net, node: usize, lock: u64, name: ResourceName) -> Option<Vec<u8>> {
+    net.request(node, lock, name, Mode::ProtectedRead, false);
+    let outputs = net.run(None);
+    let [(_, Output::Granted { value, .. })] = &outputs[..] else { panic!("{outputs:?}") };
+    value.as_ref().filter(|value| value.valid).map(|value| value.bytes.to_vec())
+}
+
+/// Converts a lock down and sets its LVB.
+fn set_value(net: &mut Net, node: usize, lock: u64, mode: Mode, value: &[u8]) {
+    let (manner, value) = (RequestFlags::default(), Some(value.to_vec()));
+    net.input(node, Input::Convert { lock: LockId(lock), mode, manner, value });
+}
+
+/// Sets up a resource that node 0 masters and whose directory node is node 1. Node 1 holds NL, and the LVB is `old`.
+fn prepare_value(net: &mut Net) -> ResourceName {
+    let members = [0, 1, 2].map(|slot| NodeId { slot, generation: 1 });
+    let name = (0..)
+        .map(|number| ResourceName { class: Class(1), number, generation: 1 })
+        .find(|name| directory_node_of(bucket_of(*name), members.into_iter()) == Some(members[1]))
+        .unwrap();
+    for (node, mode) in [(0, Mode::Null), (1, Mode::Exclusive)] {
+        net.request(node, 1, name, mode, false);
+        net.run(None);
+    }
+    set_value(net, 1, 1, Mode::Null, b"old");
+    net.input(0, Input::Unlock { lock: LockId(1), value: None });
+    net.run(None);
+    name
+}
+
+#[test]
+fn duplicate_request_granted_by_leaving_master_keeps_the_value() {
+    let mut net = Net::new();
+    let members = [0, 1, 2].map(|slot| NodeId { slot, generation: 1 }).to_vec();
+    let name = prepare_value(&mut net);
+    // Node 2 resends its request in a new epoch, because the grant is delayed. The duplicate is delayed in turn.
+    net.request(2, 1, name, Mode::Exclusive, false);
+    net.run(Some((0, 2)));
+    let record = EpochRecord { epoch: Epoch(2), members, ..EpochRecord::default() };
+    (0..3).for_each(|node| net.input(node, Input::Epoch(record.clone())));
+    assert!(matches!(net.run(Some((1, 0)))[..], [(2, Output::Granted { .. })]));
+    net.input(2, Input::Unlock { lock: LockId(1), value: None });
+    net.run(Some((1, 0)));
+    // Node 0 grants the duplicate, and leaves before node 2 can reply that it has no such lock.
+    net.run(Some((0, 2)));
+    assert_eq!(net.spaces[0].counts().locks, 2);
+    let record = EpochRecord { epoch: Epoch(3), leaving: vec![record.members[0]], ..record };
+    (0..3).for_each(|node| net.input(node, Input::Epoch(record.clone())));
+    assert_eq!(net.run(None), []);
+    assert!(net.spaces[0].may_leave());
+    assert_eq!(valid_value(&mut net, 1, 2, name).as_deref(), Some(&b"old"[..]));
+}
+
+#[test]
+fn leaving_master_reports_no_old_value_after_the_next_master_has_failed() {
+    let mut net = Net::new();
+    let members = [0, 1, 2].map(|slot| NodeId { slot, generation: 1 }).to_vec();
+    let name = prepare_value(&mut net);
+    net.request(2, 1, name, Mode::Exclusive, false);
+    net.run(None);
+    // Node 2 reports to node 1 and sets the LVB there, while the leaving node 0 still waits for the marker of node 1.
+    let (leaving, victim) = (vec![members[0]], members[1]);
+    let mut record = EpochRecord { epoch: Epoch(2), members, leaving, ..EpochRecord::default() };
+    (0..3).for_each(|node| net.input(node, Input::Epoch(record.clone())));
+    net.run(Some((1, 0)));
+    set_value(&mut net, 2, 1, Mode::Null, b"new");
+    record = EpochRecord { epoch: Epoch(3), victims: vec![victim], ..record };
+    record.members.remove(1);
+    for node in [0, 2] {
+        net.input(node, Input::Epoch(record.clone()));
+        net.input(node, Input::Recovered { victim });
+    }
+    net.run(None);
+    assert_eq!(valid_value(&mut net, 2, 2, name), None);
+}
+
+#[test]
+fn value_of_leaving_master_yields_to_the_exclusive_holder() {
+    for holder_fails in [false, true] {
+        let mut net = Net::new();
+        let members = [0, 1, 2].map(|slot| NodeId { slot, generation: 1 }).to_vec();
+        let name = prepare_value(&mut net);
+        net.request(2, 1, name, Mode::Exclusive, false);
+        net.run(None);
+        // Node 0 leaves. Only node 2 knows the new LVB, and its report to the next master is delayed.
+        let (leaving, victim) = (vec![members[0]], members[2]);
+        let mut record = EpochRecord { epoch: Epoch(2), members, leaving, ..EpochRecord::default() };
+        (0..3).for_each(|node| net.input(node, Input::Epoch(record.clone())));
+        net.input(2, Input::Unlock { lock: LockId(1), value: Some(b"new".to_vec()) });
+        net.run(Some((2, 1)));
+        if holder_fails {
+            record = EpochRecord { epoch: Epoch(3), victims: vec![victim], ..record };
+            record.members.pop();
+            for node in 0..2 {
+                net.input(node, Input::Epoch(record.clone()));
+                net.input(node, Input::Recovered { victim });
+            }
+        }
+        net.run(None);
+        assert_eq!(valid_value(&mut net, 1, 2, name), (!holder_fails).then(|| b"new".to_vec()));
+    }
+}
+
 #[test]
 fn late_reply_to_a_cancelled_range_request_does_not_reach_another_resource() {
     let mut net = Net::new();

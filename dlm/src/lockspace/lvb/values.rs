@@ -9,6 +9,10 @@
 //! * Of all copies that count as current, the one with the highest sequence number is the latest.
 //! * A saved copy stops being current once the node to which it was reported may have granted the resource: when that
 //!   node has sent `Complete`, or is lost.
+//! * A leaving master's copy is *provisional* if it has granted PW or EX. The holder reports any newer LVB itself,
+//!   unless it or the next master is lost. The copy therefore counts as current only if no member has been lost since
+//!   the master began to leave. The report cannot be left to the holder alone: the master may have granted a duplicate
+//!   request, for a lock that its owner has already unlocked.
 
 use std::collections::BTreeMap;
 
@@ -26,6 +30,7 @@ struct SavedLvb {
     value: LockValueBlock,
     /// The slot of the next master, once the LVB has been reported to it.
     reported_to: Option<u16>,
+    is_provisional: bool,
 }
 
 /// The current LVBs that this node has saved, and those reported to it as the next master.
@@ -33,6 +38,8 @@ struct SavedLvb {
 pub(crate) struct LvbReports {
     saved: BTreeMap<ResourceName, SavedLvb>,
     reported: BTreeMap<ResourceName, LockValueBlock>,
+    /// A member was lost after an epoch that listed this node as leaving, so no provisional copy is current.
+    has_lost_member_while_leaving: bool,
 }
 
 impl LvbReports {
@@ -43,7 +50,14 @@ impl LvbReports {
     /// Saves a current LVB. `reported_to` is the next master, if this node's messages about its lock already carry the
     /// LVB there.
     fn save(&mut self, name: ResourceName, value: LockValueBlock, reported_to: Option<u16>) {
-        self.saved.insert(name, SavedLvb { value, reported_to });
+        self.saved.insert(name, SavedLvb { value, reported_to, is_provisional: false });
+    }
+
+    /// Drops the provisional LVBs, because a newer one may be gone with a lost member. `was_leaving`: the previous
+    /// epoch listed this node as leaving. Its peers may have reported then, even if this node has yet to resign.
+    pub(crate) fn drop_provisional(&mut self, was_leaving: bool) {
+        self.has_lost_member_while_leaving |= was_leaving;
+        self.saved.retain(|_, saved| !saved.is_provisional);
     }
 
     /// Drops the LVBs that were reported to the node in `slot`, which may have granted their resources since.
@@ -100,10 +114,10 @@ impl Lockspace {
     /// as the master have arrived.
     pub(crate) fn resign(&mut self, index: ArenaIndex) {
         let me = self.me.slot;
-        // A holder of PW or EX may have a newer LVB, and reports that itself.
         let sets_value = |mode: Mode| mode.sets_value() && !mutant!(SetterIgnored);
         let held = || self.table.locks_of(index).filter_map(|(_, lock)| lock.held);
-        let is_current = held().next().is_some() && !held().any(sets_value);
+        let is_provisional = held().any(sets_value);
+        let is_current = held().next().is_some() && !(is_provisional && self.values.has_lost_member_while_leaving);
         let others: Vec<ArenaIndex> =
             self.table.locks_of(index).filter(|(_, lock)| lock.owner != me).map(|(lock, _)| lock).collect();
         self.victims.drop_retained_locks(index);
@@ -115,7 +129,8 @@ impl Lockspace {
         if let Some(value) = resource.value.as_deref().filter(|value| is_current && value.valid)
             && !mutant!(ValueLostOnLeave)
         {
-            self.values.save(resource.name, value.clone(), None);
+            let saved = SavedLvb { value: value.clone(), reported_to: None, is_provisional };
+            self.values.saved.insert(resource.name, saved);
         }
         // The directory node learns the name from this node's lock reports.
         if let Some(is_reported) = self.unregistered.get_mut(&resource.name) {

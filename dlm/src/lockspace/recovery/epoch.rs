@@ -75,6 +75,7 @@ impl Lockspace {
         // skipped the earlier ones, and acted as a master until this one.
         let resigning: Vec<NodeId> =
             record.members.iter().filter(|node| record.leaving.contains(node)).copied().collect();
+        let was_leaving = self.leaving.contains(&self.me.slot);
         self.leaving = resigning.iter().map(|node| node.slot).collect();
         let lost = self.peers.replace(self.me, record);
         let recovered =
@@ -84,6 +85,7 @@ impl Lockspace {
             affected.extend(self.purge_locks_of(*node, record.left.contains(node)));
             self.lose_master(*node);
             self.values.drop_reported_to(node.slot);
+            self.values.drop_provisional(was_leaving);
         }
         for node in &resigning {
             self.lose_master(*node);
