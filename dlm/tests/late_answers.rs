@@ -284,6 +284,61 @@ fn value_of_leaving_master_yields_to_the_exclusive_holder() {
     }
 }
 
+/// Node 2 holds a lock in `mode`, is evicted, and resumes. Its `Reclaim` is in flight to the master, node 0. Another
+/// victim stays unfenced. Returns the epoch, whose first victim is the predecessor.
+fn prepare_reclaim(mode: Mode) -> (Net, ResourceName, EpochRecord) {
+    let mut net = Net::of(|id| Lockspace::new(id).with_extensions());
+    let name = prepare_value(&mut net);
+    net.request(2, 1, name, mode, false);
+    net.run(None);
+    let successor = Lockspace::new(NodeId { slot: 2, generation: 2 }).with_extensions();
+    let mut predecessor = std::mem::replace(&mut net.spaces[2], successor);
+    let victims = vec![predecessor.me(), NodeId { slot: 3, generation: 1 }];
+    predecessor.suspend();
+    net.spaces[2].inherit(predecessor);
+    let members = net.spaces.iter().map(Lockspace::me).collect();
+    let record = EpochRecord { epoch: Epoch(2), members, victims, ..EpochRecord::default() };
+    (0..3).for_each(|node| net.input(node, Input::Epoch(record.clone())));
+    while net.spaces[2].held(LockId(1)).is_none() {
+        let (from, to, _) = *net.streams.iter().find(|(_, _, frames)| !frames.is_empty()).unwrap();
+        net.deliver_one(from, to);
+    }
+    net.run(Some((2, 0)));
+    (net, name, record)
+}
+
+#[test]
+fn reclaim_restores_the_value_of_an_exclusive_holder() {
+    let (mut net, name, record) = prepare_reclaim(Mode::Exclusive);
+    net.run(None);
+    net.input(2, Input::Unlock { lock: LockId(1), value: None });
+    (0..3).for_each(|node| net.input(node, Input::Recovered { victim: record.victims[0] }));
+    net.run(None);
+    assert_eq!(valid_value(&mut net, 0, 2, name).as_deref(), Some(&b"old"[..]));
+}
+
+#[test]
+fn reclaim_that_arrives_after_the_fencing_does_not_restore_an_old_value() {
+    for writer_fails in [false, true] {
+        let (mut net, name, mut record) = prepare_reclaim(Mode::ProtectedRead);
+        // The predecessor is fenced after all, so node 1 gets EX.
+        (0..2).for_each(|node| net.input(node, Input::Recovered { victim: record.victims[0] }));
+        net.request(1, 2, name, Mode::Exclusive, false);
+        assert!(matches!(net.run(Some((2, 0)))[..], [(1, Output::Granted { .. })]));
+        if writer_fails {
+            let victim = record.members.remove(1);
+            record.victims.push(victim);
+            net.input(0, Input::Epoch(EpochRecord { epoch: Epoch(3), ..record }));
+            net.input(0, Input::Recovered { victim });
+        } else {
+            set_value(&mut net, 1, 2, Mode::Null, b"new");
+            net.run(Some((2, 0)));
+        }
+        net.run(None);
+        assert_eq!(valid_value(&mut net, 0, 2, name), (!writer_fails).then(|| b"new".to_vec()));
+    }
+}
+
 #[test]
 fn late_reply_to_a_cancelled_range_request_does_not_reach_another_resource() {
     let mut net = Net::new();

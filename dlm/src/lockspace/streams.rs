@@ -264,18 +264,21 @@ impl Lockspace {
 
     fn extension(&mut self, from: NodeId, message: Extension) {
         let Some(peer) = self.peers.sender(from) else { return };
+        let late = peer.epoch != self.epoch;
         match message {
             // The sender repeats its backup records in this epoch.
             Extension::Backup { .. }
             | Extension::BackupConfirmed { .. }
             | Extension::BackupEnded { .. }
             | Extension::BackupComplete
-                if peer.epoch != self.epoch => {}
+                if late => {}
             Extension::Backup { name, confirm } => self.on_backup(from, name, confirm),
             Extension::BackupConfirmed { name } => self.on_backup_confirmed(name),
             Extension::BackupEnded { name } => self.with_peer(from, |peer| _ = peer.backup.remove(&name)),
             Extension::BackupComplete => self.with_peer(from, |peer| peer.is_backed_up = true),
-            Extension::Reclaim { name, lock, op, mode, value } => self.on_reclaim(from, name, (lock, op, mode), value),
+            Extension::Reclaim { name, lock, op, mode, value } => {
+                self.on_reclaim(from, name, (lock, op, mode), value, late)
+            }
             Extension::ReclaimRange { name, lock } => self.on_reclaim_range(from, name, lock),
             Extension::Reclaimed { granted } => self.on_reclaimed(from, granted),
             Extension::WithPayload { message, payload } => self.on_payload(from, message, payload),

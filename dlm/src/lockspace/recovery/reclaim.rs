@@ -268,8 +268,12 @@ impl Lockspace {
         let lock = self.table.lock_mut(index)?;
         lock.op = op;
         lock.held = Some(mode);
-        if has_current_value(mode) {
-            self.table.resource_mut(resource)?.value = value.map(Box::new);
+        // The owner's copy only replaces an LVB that the eviction has invalidated. If the predecessor was fenced
+        // meanwhile, another node may have set a newer one.
+        let known = &mut self.table.resource_mut(resource)?.value;
+        let sequence = value.as_ref().map_or(0, |value| value.sequence);
+        if has_current_value(mode) && known.as_ref().is_none_or(|known| !known.valid && known.sequence <= sequence) {
+            *known = value.map(Box::new);
         }
         Some(())
     }
@@ -285,8 +289,12 @@ impl Lockspace {
         name: ResourceName,
         lock: (LockId, u32, Mode),
         value: Option<LockValueBlock>,
+        late: bool,
     ) {
         let Some(index) = self.anchored(from, name) else { return self.reply_to_reclaim(from, false) };
+        // While a late message was in flight, the predecessor may have been fenced, and the next holder of PW or EX may
+        // have failed. The sequence number is kept, so that the next LVB counts as newer than the successor's copy.
+        let value = value.map(|value| LockValueBlock { valid: value.valid && !late, ..value });
         let granted = self.reinstate(index, from, lock, value).is_some();
         self.reply_to_reclaim(from, granted);
         if granted {
