@@ -380,6 +380,42 @@ fn late_reply_to_a_cancelled_range_request_does_not_reach_another_resource() {
 }
 
 #[test]
+fn leaving_masters_reply_to_a_range_cancellation_is_not_a_fault() {
+    let mut net = Net::new();
+    let members = [0, 1, 2].map(|slot| NodeId { slot, generation: 1 }).to_vec();
+    let name = (0..)
+        .map(|number| ResourceName { class: Class(3), number, generation: 1 })
+        .find(|name| directory_node_of(bucket_of(*name), members.iter().copied()) == Some(members[2]))
+        .unwrap();
+    for node in 0..3 {
+        net.request(node, 1, name, Mode::Null, false);
+        net.run(None);
+    }
+    let request = |net: &mut Net, node, id, (first, last)| {
+        let (wish, range, manner) = (RangeId(id), ByteRange::new(first, last).unwrap(), RangeFlags::Wait);
+        let input = RangeInput::Lock { wish, name, owner: 1, process: 7, range, exclusive: true, manner };
+        net.input(node, Input::Range(input));
+        net.run(Some((0, 1)));
+    };
+    request(&mut net, 2, 1, (9, 9));
+    request(&mut net, 1, 1, (0, 0));
+    net.run(None);
+    // Request 2 waits. A release crosses the grant of request 3, so node 1 cancels request 2 in order to resend both.
+    request(&mut net, 1, 2, (9, 9));
+    request(&mut net, 1, 3, (0, 1));
+    net.input(1, Input::Range(RangeInput::Unlock { name, owner: 1, range: ByteRange::new(0, 0).unwrap() }));
+    net.run(Some((1, 0)));
+    // The master leaves, and receives the cancellation only after node 1 has turned to the next master.
+    let record = EpochRecord { epoch: Epoch(2), leaving: vec![members[0]], members, ..EpochRecord::default() };
+    (0..3).for_each(|node| net.input(node, Input::Epoch(record.clone())));
+    net.run(Some((1, 0)));
+    let granted = |id| (1, Output::Range { wish: RangeId(id), answer: RangeAnswer::Granted });
+    assert_eq!(net.run(None), [granted(3)]);
+    net.input(2, Input::Range(RangeInput::Release { name, owner: 1 }));
+    assert_eq!(net.run(None), [granted(2)]);
+}
+
+#[test]
 fn leaving_master_tolerates_duplicate_conversion() {
     let mut net = Net::new();
     let members = [0, 1].map(|slot| NodeId { slot, generation: 1 });

@@ -272,6 +272,8 @@ impl Lockspace {
         let Some(resource) = self.table.resource(index) else { return };
         // A leaving master may have sent the reply before it entered the epoch that replaces it.
         let is_master = match resource.master {
+            // It also confirms cancellations in that epoch, when this node may have turned to the next master.
+            Master::Member(slot) if slot != from.slot && self.leaving.contains(&from.slot) => return,
             Master::Member(slot) => slot == from.slot,
             Master::Here if resource.rebuilding => true,
             // The resource has migrated here, with the request. This node had cancelled the request at the old master
