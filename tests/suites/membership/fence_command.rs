@@ -227,7 +227,11 @@ fn an_agent_has_not_fenced_a_node_that_goes_on_sending() {
     std::fs::remove_file(scratch.path("hang-off-vm1")).unwrap();
     let has = |lines: &[String], text| lines.iter().any(|line| line.contains(text));
     survivor.wait_until("the agent has ended", |lines| has(lines, "node fenced") || has(lines, "fencing failed"));
+    // The victim's silence must not make the next attempt count.
+    victim.pause();
+    survivor.wait_until("the next attempt", |lines| has(lines, "node fenced") || has(lines, "for this node before"));
     let lines = survivor.lines();
+    victim.resume();
     disk.set(Io::Works);
     assert!(has(&lines, "has selected another machine") && !has(&lines, "node fenced"), "{lines:#?}");
 }

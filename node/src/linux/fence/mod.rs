@@ -103,6 +103,8 @@ pub(super) struct HostFencer {
     findings: Mutex<Vec<FenceMethodStatus>>,
     /// The boots of the machines that a task of this daemon is about to power on.
     powered_off: Mutex<BTreeSet<[u8; 16]>>,
+    /// The victims that have gone on sending after the agent had reported their machine as off.
+    misnamed: Mutex<BTreeSet<NodeId>>,
     /// The fencing failures logged so far. Fencing is retried indefinitely, and each reason is logged once.
     failures: Mutex<BTreeSet<String>>,
     failed_attempts: FailedAttempts,
@@ -128,6 +130,7 @@ impl HostFencer {
             reboot: reboot::RebootCheck::default(),
             findings: Mutex::default(),
             powered_off: Mutex::default(),
+            misnamed: Mutex::default(),
             failures: Mutex::default(),
             failed_attempts: FailedAttempts::default(),
             area,

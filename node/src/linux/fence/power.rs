@@ -172,6 +172,11 @@ impl FencingMember {
             );
             return Err(unusable(AGENT, &reason));
         }
+        // The victim may have fallen silent since, and the other machine is still off.
+        if self.fencer.misnamed.lock().contains(&target.node) {
+            let reason = "it has selected the wrong machine for this node before; power the node off, and evict it";
+            return Err(unusable(AGENT, reason));
+        }
         let turn = lock(target.person.host.boot, "agent", AGENT_WAIT_MAX).await;
         let (member, victim) = (self.clone(), target.node);
         let done = tokio::task::spawn_blocking(move || member.run_agent(&agent, &target, turn.as_ref())).await;
@@ -189,6 +194,7 @@ impl FencingMember {
             if last > limit {
                 let reason = "the agent reports the machine as off, but the node still sends heartbeats, so the agent \
                               has selected another machine. Correct the node's name or its entry in the fencing file";
+                self.fencer.misnamed.lock().insert(victim);
                 return Err(unusable(AGENT, reason));
             }
             tokio::time::sleep(LOCK_POLL).await;
