@@ -301,7 +301,8 @@ impl TrackedRequest {
     /// Refuses a lock of outdated shared memory, and the changes that the rule for [holders](super::holders) forbids.
     async fn check_shared_memory(&mut self) -> Result<(), Errno> {
         let (tracker, id) = (&self.tracker, self.id());
-        if let LedgerEffect::Locks { handle, .. } = self.effect
+        if let LedgerEffect::Locks { handle, lock } = self.effect
+            && lock.kind != LockKind::Unlock
             && !tracker.may_lock(id, handle, self.slot.pid()).await
         {
             return self.refuse(Errno::IO, "its shared memory is revoked");
