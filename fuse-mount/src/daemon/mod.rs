@@ -65,7 +65,6 @@ mod priority;
 pub mod proxy;
 mod quota_usage;
 mod recorded_losses;
-#[doc(hidden)]
 pub mod recorder;
 mod restart;
 mod roster;

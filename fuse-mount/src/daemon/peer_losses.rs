@@ -32,7 +32,7 @@ const RETRY_AFTER: Duration = Duration::from_millis(50);
 const ANSWER_MAX: Duration = Duration::from_secs(5);
 /// The rewrites that fit one inquiry. Further ones are dropped, so the syncs of their files keep failing.
 const REWRITES_MAX: usize = 500;
-/// [`Known::passed`] is emptied when it reaches this size.
+/// [`Known::passed`] is also emptied when it reaches this size.
 const PASSED_MAX: usize = 4096;
 
 #[derive(Serialize, Deserialize)]
@@ -70,7 +70,7 @@ struct Known {
     intact: BTreeSet<NodeId>,
     /// The members that have one.
     affected: BTreeSet<NodeId>,
-    /// The checks of writers that all of `affected` have passed. A database thus asks once for each file.
+    /// The checks of writers that all of `affected` have passed since the last poll. A refusing daemon can lose more.
     passed: BTreeSet<SyncCheck>,
 }
 
@@ -105,7 +105,10 @@ pub(super) fn follow(cluster: ClusterHandle, tracker: &Arc<Tracker>, recorded: R
     tracker.peer_losses.set(Arc::<Peers>::clone(&peers)).ok();
     Arc::clone(&peers.clock).spawn(async move {
         while peers.tracker.upgrade().is_some_and(|tracker| !tracker.is_closed()) {
-            peers.ask(peers.suspects(), None).await;
+            // Beside a silent member, each further check would wait for its reply.
+            if !peers.ask(peers.suspects(), None).await.is_incomplete {
+                peers.known.lock().passed.clear();
+            }
             peers.clock.sleep(POLL).await;
         }
     });
@@ -156,7 +159,7 @@ impl Peers {
     }
 
     /// Only a daemon can tell whether a writer has recovered its file, and a database stops at a false error. So this
-    /// asks only the members that are known to have a loss, and only once.
+    /// asks only the members that are known to have a loss, and only once in each poll.
     async fn fail_writer(&self, check: SyncCheck) -> bool {
         let affected = {
             let known = self.known.lock();
@@ -187,7 +190,7 @@ impl Peers {
             ledgers.push(self.own_ledger);
             // The open of a lost file has waited for a recovery, whose epoch follows the guardian's record. The sync of
             // the volume waits for none, and a silent member can add a record at any time.
-            let settled_in = Some(epoch).filter(|_| check != SyncCheck::Volume && !is_incomplete);
+            let settled_in = (check != SyncCheck::Volume && !is_incomplete).then_some(epoch);
             let losses = match self.recorded.other_than(&ledgers, settled_in).await {
                 Ok(losses) => losses,
                 Err(error) => {

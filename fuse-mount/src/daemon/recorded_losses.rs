@@ -4,6 +4,7 @@
 
 use std::io;
 use std::sync::{Arc, Weak};
+use std::time::{Duration, Instant};
 
 use cluster::area::Area;
 use fs_core::fs::Fs;
@@ -17,12 +18,15 @@ use crate::control::loss::{Loss, LostInode};
 use crate::kernel::FuseNodeId;
 use crate::takeover::SyncCheck;
 
+/// A guardian whose disk has returned can add a record without a new epoch.
+const CLEAN_FOR: Duration = Duration::from_secs(1);
+
 pub(super) struct RecordedLosses {
     area: Area,
     runtime: Handle,
     fs: Weak<Fs>,
-    /// The epoch in which the table was last found without lost changes.
-    clean_in: Mutex<Option<u64>>,
+    /// The epoch in which the table was last found without lost changes, and when.
+    clean_in: Mutex<Option<(u64, Instant)>>,
 }
 
 /// Whether the sync of `path` would vouch for lost content. A path without a leading slash is unknown. If the record
@@ -38,7 +42,7 @@ fn covers(loss: &Loss, path: &str, is_new: bool) -> bool {
 }
 
 fn has_changes(loss: &Loss) -> bool {
-    loss.file_count > loss.files.len() || loss.files.iter().any(|file| file.changes)
+    !loss.is_of_peer && (loss.file_count > loss.files.len() || loss.files.iter().any(|file| file.changes))
 }
 
 impl RecordedLosses {
@@ -46,10 +50,11 @@ impl RecordedLosses {
         Self { area, runtime, fs: Arc::downgrade(fs), clean_in: Mutex::default() }
     }
 
-    /// The lost changes on record, except those that are in one of `ledgers`. A table without any is read only once in
-    /// the epoch `settled_in`.
+    /// The lost changes on record, except those that are in one of `ledgers`. A table without any is read at most
+    /// every [`CLEAN_FOR`] in the epoch `settled_in`.
     pub(super) async fn other_than(&self, ledgers: &[u64], settled_in: Option<u64>) -> io::Result<Vec<Loss>> {
-        if settled_in.is_some() && *self.clean_in.lock() == settled_in {
+        let began = Instant::now();
+        if self.clean_in.lock().is_some_and(|(epoch, at)| Some(epoch) == settled_in && began < at + CLEAN_FOR) {
             return Ok(Vec::new());
         }
         let area = self.area.clone();
@@ -57,7 +62,7 @@ impl RecordedLosses {
         let table = self.runtime.spawn(async move { FaultTable::read(&area).await }).await?;
         let losses = Vec::from_iter(table.map_err(io::Error::other)?.into_losses().filter(|(_, it)| has_changes(it)));
         if !losses.is_empty() || settled_in.is_some() {
-            *self.clean_in.lock() = settled_in.filter(|_| losses.is_empty());
+            *self.clean_in.lock() = settled_in.filter(|_| losses.is_empty()).map(|epoch| (epoch, began));
         }
         let others = losses.into_iter().filter(|(ledger, _)| ledger.is_none_or(|ledger| !ledgers.contains(&ledger)));
         Ok(others.map(|(_, loss)| loss).collect())

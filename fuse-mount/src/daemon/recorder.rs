@@ -1,7 +1,10 @@
 //! Writes the provisional record of a failed daemon's loss: in the process that the guardian starts for that, and again
 //! in the new daemon, because the disk may reject a node that is not a member.
 
+#![allow(unsafe_code)] // alarm(2)
+
 use std::error::Error;
+use std::time::Duration;
 
 use mounts::faults::table::FaultTable;
 use node::linux::find_area;
@@ -12,11 +15,18 @@ pub use crate::guardian::loss_record::ARGUMENT;
 use crate::guardian::loss_record::{Order, provisional};
 use crate::takeover::Ledger;
 
+/// A recorder holds no lease, so it must not write long after it has identified the disk.
+const LIFETIME_S: u32 = 5;
+/// The recorder of another mount that has failed at the same time may choose the same free record.
+const VERIFY_AFTER: Duration = Duration::from_millis(20);
+
 /// Writes the record that a guardian sends on standard input. To be called before anything else in the process. Returns
 /// the exit status.
 #[must_use]
 pub fn run_as_recorder() -> u8 {
     super::proxy::prepare_helper(c"lunfs-recorder");
+    // SAFETY: alarm(2) takes no pointer, and the signal ends the process.
+    unsafe { libc::alarm(LIFETIME_S) };
     support::log::start(false);
     let Err(error) = execute() else { return status::OK };
     warn(&*error);
@@ -32,7 +42,12 @@ fn execute() -> Result<(), Box<dyn Error>> {
         if !durable.is_on(&*device, &area).await? {
             return Err("the device is another disk now, or lacks the last writes of the mount".into());
         }
-        Ok(FaultTable::add_provisional(&area, record).await?)
+        FaultTable::add_provisional(&area, record.clone()).await?;
+        tokio::time::sleep(VERIFY_AFTER).await;
+        if !FaultTable::read(&area).await?.has_serial(record.serial) {
+            FaultTable::add_provisional(&area, record).await?;
+        }
+        Ok(())
     })
 }
 

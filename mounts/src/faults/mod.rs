@@ -24,7 +24,8 @@ const PATH_BYTES_MAX: usize = 400;
 pub async fn read(device: &dyn BlockDevice, area: Option<&Area>, live: &[String]) -> Result<Faults, DeviceError> {
     let mut faults = corruption::read(device).await?;
     if let Some(area) = area {
-        faults.reports = FaultTable::read(area).await?.reports(live).map(|(_, report)| report).collect();
+        let table = FaultTable::read(area).await?;
+        faults.reports = table.reports(live).map(|(_, report)| report).filter(|it| !it.is_empty()).collect();
     }
     Ok(faults)
 }

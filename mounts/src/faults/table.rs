@@ -66,6 +66,11 @@ impl FaultTable {
         self.0.get(usize::from(index)).map_or(0, |record| record.serial)
     }
 
+    /// Whether a record has this serial number, also if it has been cleared.
+    pub fn has_serial(&self, serial: u64) -> bool {
+        self.0.iter().any(|record| record.serial == serial)
+    }
+
     /// See [`Record::ledger`].
     pub fn ledger(&self, index: u8) -> Option<u64> {
         self.0.get(usize::from(index))?.ledger

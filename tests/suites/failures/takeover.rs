@@ -25,8 +25,8 @@ use serde_json::Value;
 
 mod directory_flocks;
 mod losses;
-mod program;
 mod peer_syncs;
+mod program;
 mod survivors;
 
 const WAIT_MAX: Duration = Duration::from_secs(120);
