@@ -282,10 +282,16 @@ fn acknowledged_calls_survive_a_crash_of_the_daemon() {
         assert_eq!(site.call(&expand("a", 1)).map(|reply| reply.number(1)).map_err(|(code, _)| code), size);
     }
     // A controller that stayed would keep the node refusing changes, had it been using the pool.
-    let user = fs::File::create(site.scratch.path("controller/unsynced")).unwrap();
-    site.mounts[0].crash();
+    // A request of the other node can commit the file before the crash.
+    let mut users = Vec::new();
+    until("a crash loses a file", WAIT_MAX, || {
+        let name = format!("unsynced-{}", users.len());
+        users.push(fs::File::create(site.mounts[0].dir().join(&name)).unwrap());
+        site.mounts[0].crash();
+        !site.mounts[1].dir().join(name).exists()
+    });
     assert_eq!(site.controller.process.wait().unwrap().code(), Some(1));
-    drop(user);
+    drop(users);
 }
 
 #[test]
