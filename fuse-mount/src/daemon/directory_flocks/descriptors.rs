@@ -48,9 +48,18 @@ fn parse_inode(text: &str, fs: FsId) -> Option<(u64, bool)> {
 
 /// All locks of a process on `fs`.
 pub(super) fn locked_by(process: u32, fs: FsId) -> Vec<KernelLock> {
-    let texts = numbers(process).filter_map(|number| read(&open(process, number)?));
-    let locks = texts.flat_map(|text| Vec::from_iter(parse_locks(&text, fs)));
+    let locks = texts(process).flat_map(|text| Vec::from_iter(parse_locks(&text, fs)));
     locks.map(|lock| KernelLock { pid: process, ..lock }).collect()
+}
+
+/// The inode numbers in the descriptors of all processes that could lock them. They may be of any filesystem.
+pub(super) fn open_inodes(fs: FsId) -> BTreeSet<u64> {
+    let texts = proc::pids().into_iter().flatten().flat_map(texts);
+    texts.filter_map(|text| Some(parse_inode(&text, fs)?.0)).collect()
+}
+
+fn texts(process: u32) -> impl Iterator<Item = String> {
+    numbers(process).filter_map(move |number| read(&open(process, number)?))
 }
 
 /// The descriptors of a process. The kernel takes milliseconds to list thousands, so it lists them only on demand.

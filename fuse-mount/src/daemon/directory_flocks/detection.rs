@@ -22,9 +22,6 @@ const INLINE_SEARCH_MAX: u32 = 256;
 /// How often `/proc/locks` is read for the descriptions that have been open for longer than a few ticks.
 const POLL_EVERY: Duration = Duration::from_secs(2);
 
-/// `PROC_PID_INIT_INO` of the kernel.
-const INITIAL_PID_NAMESPACE: u64 = 0xEFFF_FFFC;
-
 /// A description that a process may have locked without a turn.
 struct Suspect {
     ticket: u64,
@@ -60,13 +57,12 @@ impl DirectoryFlocks {
         self.runtime.spawn_blocking(read).await.unwrap_or_default()
     }
 
-    /// The same, with those that `/proc/locks` omits in a container because the process that took them has exited.
+    /// The same, with those in the descriptors of all processes. `/proc/locks` skips entries if others are released
+    /// while it is read, and in a container it omits a lock if the process that took it has exited.
     pub(super) async fn all_locks(&self) -> Vec<KernelLock> {
         let (fs, mut locks) = (self.fs, self.kernel_locks().await);
-        if proc::namespace("self", "pid").is_ok_and(|namespace| namespace != INITIAL_PID_NAMESPACE) {
-            let search = move || Vec::from_iter(proc::pids().into_iter().flatten().flat_map(|pid| locked_by(pid, fs)));
-            locks.extend(self.runtime.spawn_blocking(search).await.unwrap_or_default());
-        }
+        let search = move || Vec::from_iter(proc::pids().into_iter().flatten().flat_map(|pid| locked_by(pid, fs)));
+        locks.extend(self.runtime.spawn_blocking(search).await.unwrap_or_default());
         locks
     }
 

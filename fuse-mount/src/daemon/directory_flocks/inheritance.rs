@@ -3,6 +3,7 @@
 //! A lock that a program holds is [reclaimed](crate::daemon::takeover::reclaim) like that of a file, except that any
 //! turn of a peer counts as a use.
 
+use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -10,6 +11,7 @@ use futures_util::StreamExt;
 use node::linux::clock::now;
 
 use super::DirectoryFlocks;
+use super::descriptors::open_inodes;
 use super::keeper::Blocker;
 use super::table::Key;
 use crate::daemon::takeover::{Inheritance, reclaim};
@@ -22,7 +24,8 @@ const WITNESS_MAX: Duration = Duration::from_secs(8);
 
 impl DirectoryFlocks {
     pub(super) async fn inherit(&self, tracker: &Tracker, inheritance: &mut Inheritance) {
-        let inherited = tracker.inherited_directories();
+        let open_inodes = LazyCell::new(|| open_inodes(self.fs));
+        let inherited = tracker.inherited_directories(|node| open_inodes.contains(&self.inode_number(node)));
         if inherited.is_empty() {
             return;
         }

@@ -40,6 +40,7 @@ use super::plan::MountPlan;
 use super::takeover::Inheritance;
 use super::volume::MountedVolume;
 use crate::file_locks::FileLocks;
+use crate::kernel::FuseNodeId;
 use crate::system::mountinfo::FsId;
 use crate::takeover::{DirectoryWatch, OpenDirectory, OpenStyle, Tracker, TurnAnswer, TurnRequest};
 
@@ -108,8 +109,12 @@ impl DirectoryFlocks {
     }
 
     /// The inode number that `stat` shows.
+    fn inode_number(&self, node: FuseNodeId) -> u64 {
+        if node == FuseNodeId::ROOT { self.root_inode } else { node.0 }
+    }
+
     fn inode_of(&self, key: Key) -> u64 {
-        if key.node == crate::kernel::FuseNodeId::ROOT { self.root_inode } else { key.node.0 }
+        self.inode_number(key.node)
     }
 
     async fn run(self: Arc<Self>) {

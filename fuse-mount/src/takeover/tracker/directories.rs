@@ -56,9 +56,12 @@ impl Tracker {
         self.authors.of(&*self.host.processes, thread, self.now())
     }
 
-    /// The descriptions of directories that earlier daemons have opened.
-    pub(crate) fn inherited_directories(&self) -> Vec<InheritedDirectory> {
-        self.inodes.lock().open_directories()
+    /// The descriptions of directories that earlier daemons have opened. If a daemon has died while it replied to an
+    /// OPENDIR, only `is_open` can tell whether the kernel got that reply.
+    pub(crate) fn inherited_directories(&self, is_open: impl FnMut(FuseNodeId) -> bool) -> Vec<InheritedDirectory> {
+        let inodes = self.inodes.lock();
+        inodes.confirm_directories(is_open);
+        inodes.open_directories()
     }
 
     /// Begins a refusal for a lost flock(2) lock on the directory `id`. Call it before [`Tracker::enforce`].

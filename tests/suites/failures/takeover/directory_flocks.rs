@@ -219,6 +219,25 @@ fn the_lock_of_a_directory_outlives_its_daemon_unless_a_peer_has_had_it() {
 }
 
 #[test]
+fn the_lock_of_a_directory_outlives_a_daemon_that_dies_just_after_its_reply_to_the_open() {
+    let pair = pair_with_directory("dirlock-unconfirmed");
+    let mut holder = Program::on(pair.node.dir());
+    let daemon = daemon_at(pair.node.dir()).to_string();
+    // Each thread stops for a second after each of its replies.
+    let arguments = ["-f", "-o", "/dev/null", "--trace=writev", "--inject=writev:delay_exit=1s", "-p", &daemon];
+    let mut tracer = Command::new("strace").args(arguments).stderr(Stdio::piped()).spawn().unwrap();
+    let mut messages = BufReader::new(tracer.stderr.take().unwrap()).lines();
+    assert!(messages.next().unwrap().unwrap().contains("attached"));
+    holder.succeeds(&[&locking(PLAIN, "EX")]);
+    pair.node.crash();
+    tracer.kill().and_then(|()| tracer.wait()).unwrap();
+    holder.succeeds(&["write('dir/count', '1')"]);
+    try_flock("-x", &pair.peer.path("dir")).status_is(&[1]);
+    drop(holder);
+    pair.end();
+}
+
+#[test]
 fn a_node_that_caches_the_locks_of_directories_leaves_cleanly() {
     let mut pair = Pair::new("dirlock-leave");
     for number in 0..16 {

@@ -13,6 +13,14 @@ impl Opening {
 }
 
 impl Inodes {
+    /// Confirms the handles of the directories for which `is_open` holds.
+    pub(in super::super) fn confirm_directories(&self, mut is_open: impl FnMut(FuseNodeId) -> bool) {
+        let unconfirmed = self.handles.values().filter(|it| self.is_directory(it.node()) && it.has(UNCONFIRMED));
+        for handle in unconfirmed.filter(|it| is_open(untagged(it.node()))) {
+            Opening(handle.record).confirm();
+        }
+    }
+
     /// Omits an unconfirmed handle, which may never be released.
     pub(in super::super) fn open_directories(&self) -> Vec<InheritedDirectory> {
         let handles = self.handles.values().filter(|it| self.is_directory(it.node()) && !it.has(UNCONFIRMED));
