@@ -192,7 +192,7 @@ impl DirectoryFlocks {
     /// Stops the programs that have a lock on the directory, although a peer has a conflicting turn.
     pub(super) async fn stop(&self, key: Key) {
         let Some(tracker) = self.tracker.upgrade() else { return };
-        let inode = self.inode_of(key);
+        let (inode, newest) = (self.inode_of(key), self.table.lock().last_ticket);
         let locks = self.all_locks().await.into_iter();
         let pids: Vec<u32> =
             locks.filter(|it| it.inode == inode && Some(it.pid) != self.keeper.pid()).map(|it| it.pid).collect();
@@ -203,7 +203,9 @@ impl DirectoryFlocks {
         };
         let ids = if pids.is_empty() { vec![ProgramId::INVISIBLE] } else { pids.iter().flat_map(ids_of).collect() };
         let is_new = self.with_table(|table| {
-            let Some(directory) = table.directories.get_mut(&key).filter(|it| it.open > 0) else { return false };
+            // The search takes long, and the conflict has ended if all descriptions from before it are closed.
+            let remains = table.descriptions.iter().any(|(ticket, it)| it.key == key && *ticket <= newest);
+            let Some(directory) = table.directories.get_mut(&key).filter(|_| remains) else { return false };
             directory.stopped.get_or_insert_default().extend(ids);
             let of_directory = table.descriptions.iter().filter(|(_, it)| it.key == key && it.process.is_none());
             table.unassigned.extend(of_directory.filter(|(_, it)| it.thread != 0).map(|(ticket, _)| *ticket));

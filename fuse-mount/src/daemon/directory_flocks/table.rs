@@ -125,7 +125,7 @@ impl Directory {
 
     /// Whether no program can get a lock that conflicts with a peer's.
     pub(super) fn is_guarded(&self) -> bool {
-        self.stopped.is_none() && (self.blocker.is_some() || self.turn.is_some())
+        self.stopped.is_none() && (self.blocker == Some(Blocker::Exclusive) || self.turn.is_some())
     }
 
     pub(super) fn make_fresh(&mut self, ticket: u64) {
@@ -150,7 +150,7 @@ pub(super) struct Table {
     pub(super) descriptions: HashMap<u64, Description>,
     /// The ticket of each handle.
     pub(super) tickets: HashMap<u64, u64>,
-    last_ticket: u64,
+    pub(super) last_ticket: u64,
     /// The descriptions that need detection, and whose process has yet to be found. Most are closed before that.
     pub(super) unassigned: BTreeSet<u64>,
     /// The other descriptions that need detection, by process.

@@ -70,9 +70,9 @@ impl DirectoryFlocks {
     pub(super) async fn acquire(&self, key: Key, retry_after: Duration, is_locked: bool) {
         let state = self.with_directory(key, |it| {
             it.attempted_at = Some(Instant::now());
-            (it.turn.as_ref().map(Turn::is_exclusive), it.stopped.is_some(), it.wanted_until)
+            (it.turn.as_ref().map(Turn::is_exclusive), it.stopped.is_some(), it.is_fresh(), it.wanted_until)
         });
-        let Some((held, is_stopped, wanted_until)) = state else { return };
+        let Some((held, is_stopped, is_fresh, wanted_until)) = state else { return };
         if is_stopped {
             // The holder may have read files while the peer was changing them, so a later turn does not help it.
             if self.block(key, Some(Blocker::Exclusive)).await == Ok(Some(Blocker::Exclusive)) {
@@ -80,6 +80,8 @@ impl DirectoryFlocks {
             }
         } else if held == Some(true) {
             self.block(key, None).await.ok();
+        } else if held.is_some() && is_fresh {
+            // The upgrade of a shared turn needs the exclusive blocker, which would fail a program's shared lock.
         } else if held.is_none() || self.step_down(key).await.is_none() {
             if let Some(pause) = wanted_until.checked_duration_since(Instant::now()) {
                 self.clock.sleep(pause).await;
