@@ -144,15 +144,14 @@ fn a_second_holder_cannot_write_however_late_it_locks_and_wherever_its_descripto
         "[os.dup(os.open(at('dir'), flags)) for flags in (os.O_DIRECTORY, os.O_PATH)]",
     ];
     for set_up in set_ups {
-        let mut second = Program::on(pair.node.dir());
-        until("the blocker is gone", WAIT_MAX, || {
-            let is_granted = second.eval(&locking(LISTINGS[0], "EX")) == "None";
-            second.succeeds(&[CLOSE]);
-            is_granted
-        });
         // One expression leaves no time between the permitted write and the one under the lock.
         let steps = [LISTINGS[0], write, set_up, write, &locking(LISTINGS[0], "EX"), "os.write(fd('dir/count'), b'1')"];
-        second.gets("ENOLCK", &[&format!("[({})]", steps.join("), ("))]);
+        // The blocker of the previous holder may still refuse the lock itself.
+        until("the lock is granted", WAIT_MAX, || {
+            let result = Program::on(pair.node.dir()).eval(&format!("[({})]", steps.join("), (")));
+            assert!(["EAGAIN", "ENOLCK"].contains(&&*result), "{set_up}: {result}");
+            result == "ENOLCK"
+        });
     }
     assert_eq!(fs::read(pair.peer.path("dir/count")).unwrap(), b"0");
     drop(first);
