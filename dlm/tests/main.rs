@@ -5,9 +5,11 @@
 #![allow(clippy::cast_possible_truncation, clippy::cast_possible_wrap, clippy::cast_sign_loss)]
 
 // Shared by the suites.
+mod net;
 mod simulation;
 
 mod late_answers;
+mod late_values;
 mod lock_fuzz;
 mod lock_mutants;
 mod lock_simulation;

@@ -19,7 +19,7 @@ TESTS = {
     "journal-power-cuts": "crash crash_mutants machine",
     "journal-recovery": """device_errors device_faults durable_sync endings journal_fixtures kernel_volumes kill
         shared_load""",
-    "locks-protocol": "late_answers lock_fuzz lock_mutants lock_simulation lock_wire range_locks simulation",
+    "locks-protocol": "late_answers late_values lock_fuzz lock_mutants lock_simulation lock_wire net range_locks simulation",
     "locks-mounts": "busy_peer contention decision_log file_locks round_trips shared_programs shared_spool shipping",
     "coherence-seeds": "fuse_simulation",
     "coherence-mutants": "mount_mutants",
