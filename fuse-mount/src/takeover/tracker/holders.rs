@@ -96,10 +96,7 @@ impl Tracker {
         loss.is_refusing = true;
         // Only as many as fit: a file that is counted but not listed may have lost changes, and fails syncs.
         for id in files.into_iter().take(Loss::LISTED_MAX.saturating_sub(loss.files.len())) {
-            let path = match inodes.changes.path(id) {
-                path if path.is_empty() => format!("inode {}", untagged(id).0),
-                path => String::from_utf8_lossy(&path).into_owned(),
-            };
+            let path = super::losses::display_path(untagged(id), &inodes.changes.path(id));
             if loss.files.iter().all(|file| file.path != path) {
                 loss.files.push(LostFile { path, changes: false, locks: true, inode: None });
                 loss.file_count += 1;

@@ -31,10 +31,12 @@ pub(super) struct Losses {
 }
 
 pub(super) fn path_of(subject: LossSubject) -> String {
-    match subject.path() {
-        path if path.is_empty() => format!("inode {}", subject.node().0),
-        path => String::from_utf8_lossy(&path).into_owned(),
-    }
+    display_path(subject.node(), &subject.path())
+}
+
+/// How status names a file. `path` is empty if it is unknown.
+pub(super) fn display_path(node: FuseNodeId, path: &[u8]) -> String {
+    if path.is_empty() { format!("inode {}", node.0) } else { String::from_utf8_lossy(path).into_owned() }
 }
 
 /// The inode of a file with lost changes, unless it is stale.

@@ -7,7 +7,7 @@ use control::loss::{Loss, LostFile, LostInode};
 use mounts::faults::{now_s, shortened};
 
 use super::super::authors;
-use super::super::losses::{inode_of, path_of};
+use super::super::losses::{display_path, inode_of, path_of};
 use super::super::subject::{ENTRY, LOST_CHANGES, LossSubject, PENDING};
 use super::{FLAGS, GENERATION, ID, IS_DIRECTORY, NEW, NODE, STALE, UNSYNCED, untagged};
 use crate::kernel::FuseNodeId;
@@ -51,7 +51,7 @@ pub(crate) fn unsettled_loss(ledger: &Ledger) -> Option<Loss> {
     let existing = ledger.records(LedgerTable::Inodes).into_iter().filter(|it| it.get(FLAGS) & (NEW | STALE) == 0);
     let generations: BTreeMap<_, _> = existing.map(|it| (FuseNodeId(it.get(ID)), it.get(GENERATION))).collect();
     let identify = |id| Some(LostInode { number: untagged(id).0, generation: *generations.get(&id)? });
-    let path = |id| files.get(&id).map_or_else(|| format!("inode {}", untagged(id).0), |it| path_of(*it));
+    let path = |id| files.get(&id).map_or_else(|| display_path(untagged(id), b""), |it| path_of(*it));
     let lost = subjects.iter().filter(|it| it.has(PENDING | LOST_CHANGES)).map(|it| {
         let inode = if it.has(ENTRY | LOST_CHANGES) { inode_of(*it) } else { identify(it.node()) };
         (path_of(*it), inode)
