@@ -170,8 +170,10 @@ pub async fn mount(
     let master = if is_first { counts::read(&*cache, files.statfs).await? } else { StatfsDelta::default() };
     let mut local = StatfsDelta::default();
     let mut is_leftover = false;
-    // Only the first node takes over the `statfs_change` files of other journals.
-    for (_, ino) in files.statfs_changes.iter().enumerate().filter(|(jid, _)| is_first || *jid == own) {
+    // Only the first node takes over the `statfs_change` files of other journals. A read-only member takes over none,
+    // because a writer can empty them at any time.
+    let takes_over = |jid: usize| (is_first || jid == own) && !(options.read_only && glocks.is_shared());
+    for (_, ino) in files.statfs_changes.iter().enumerate().filter(|(jid, _)| takes_over(*jid)) {
         let change = counts::read(&*cache, *ino).await?;
         is_leftover |= change != StatfsDelta::default();
         local.total = local.total.wrapping_add(change.total);

@@ -15,6 +15,7 @@ use crate::glock::GlockGuard;
 use crate::glock::service::{Mode, Name};
 use crate::interrupt::{self, InterruptibleSteps, with_lock_timeout};
 use crate::mount::{jindex, orphan_scan};
+use crate::ops::free_status;
 use crate::quota::{directory, leftover};
 use crate::stage::Stage;
 use crate::types::InodeNo;
@@ -26,20 +27,22 @@ pub use crate::compat::mount_counts::*;
 /// How long a query of the free space waits for the glock of the statfs file.
 const REFRESH_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The bytes of the counters in the dinode of a statfs file.
-fn counts_in(block: &[u8]) -> Option<&[u8]> {
-    block.get(dinode::HEADER_BYTES..dinode::HEADER_BYTES + size_of::<RawStatfs>())
+/// The counters in the dinode of a statfs file.
+fn decode(block: &[u8], ino: InodeNo) -> Result<StatfsDelta, FsError> {
+    let raw = block.get(dinode::HEADER_BYTES..).and_then(|bytes| RawStatfs::read_from_prefix(bytes).ok());
+    Ok(raw.ok_or_else(|| corruption(ino))?.0.get())
+}
+
+fn corruption(ino: InodeNo) -> FsError {
+    CorruptKind::SystemFileShape { name: "statfs" }.at(ino.addr())
 }
 
 pub(super) async fn read(blocks: &impl Blocks, ino: InodeNo) -> Result<StatfsDelta, FsError> {
     let dinode = read_dinode(blocks, ino).await?;
-    let corruption = CorruptKind::SystemFileShape { name: "statfs" }.at(ino.addr());
     if !dinode.is_stuffed() || dinode.size < size_of::<RawStatfs>() as u64 {
-        return Err(corruption);
+        return Err(corruption(ino));
     }
-    let block = blocks.meta(ino.addr(), BlockKind::DINODE).await?;
-    let raw = counts_in(&block).and_then(|bytes| RawStatfs::read_from_bytes(bytes).ok()).ok_or(corruption)?;
-    Ok(raw.get())
+    decode(&blocks.meta(ino.addr(), BlockKind::DINODE).await?, ino)
 }
 
 async fn put(stage: &mut Stage<'_>, ino: InodeNo, counts: StatfsDelta) -> Result<(), FsError> {
@@ -120,11 +123,12 @@ pub async fn clean_up_after_peers(volume: &Volume) -> Result<(), FsError> {
     let steps = InterruptibleSteps::begin();
     let mut is_changed = false;
     let added = async {
-        is_changed = add_counters(volume, files, &mut journals).await?;
+        let files = without_writer(volume, files, &mut journals).await?;
+        is_changed = add_counters(volume, &files).await?;
         // Allow interruption again, because a failed node may block the quota glock.
         steps.done();
         for (jid, file) in quota_files {
-            if journals.iter().any(|journal| journal.name() == Name::journal(jid)) {
+            if files.iter().any(|(other, _)| *other == jid) {
                 unless_unreadable(leftover::merge(volume, file, &mut is_changed).await)?;
             }
         }
@@ -143,20 +147,33 @@ pub async fn clean_up_after_peers(volume: &Volume) -> Result<(), FsError> {
     orphan_scan::schedule(volume).await
 }
 
-/// Adds the statfs changes of unused journals to the statfs file, and returns whether there were any. A journal's glock
-/// protects its `statfs_change` file; the glocks taken are appended to `journals`.
-async fn add_counters<'v>(
+/// Those of `files` that no node writes while this one holds the mount glock. A journal's glock protects its change
+/// files; the glocks taken are appended to `journals`.
+async fn without_writer<'v>(
     volume: &'v Volume,
     files: Vec<(u32, InodeNo)>,
     journals: &mut Vec<GlockGuard<'v>>,
-) -> Result<bool, FsError> {
+) -> Result<Vec<(u32, InodeNo)>, FsError> {
+    let mut found = Vec::new();
+    for (jid, ino) in files.into_iter().filter(|(jid, _)| *jid != volume.journal.jid()) {
+        match volume.glocks.lock_at_once(Name::journal(jid), Mode::Exclusive).await? {
+            Some(journal) => journals.push(journal),
+            // It may have taken the journal of a failed node, whose changes it cannot add itself.
+            None if free_status::is_read_only_peer(volume, jid).await => {}
+            None => continue,
+        }
+        found.push((jid, ino));
+    }
+    Ok(found)
+}
+
+/// Moves the statfs changes in `files` to the statfs file, and returns whether there were any.
+async fn add_counters(volume: &Volume, files: &[(u32, InodeNo)]) -> Result<bool, FsError> {
     let statfs = volume.statfs_file;
     let mut totals = read(&volume.blocks(statfs), statfs).await?;
     let mut stage = Stage::new(volume, statfs);
     let mut found = false;
-    for (jid, ino) in files.into_iter().filter(|(jid, _)| *jid != volume.journal.jid()) {
-        let Some(journal) = volume.glocks.lock_at_once(Name::journal(jid), Mode::Exclusive).await? else { continue };
-        journals.push(journal);
+    for &(_, ino) in files {
         // Bypass the cache, because the journal's node has changed the file without its inode glock.
         let on_disk = volume.cache.since(volume.cache.grant_counter().next());
         let change = read(&on_disk, ino).await?;
@@ -179,7 +196,14 @@ async fn add_counters<'v>(
 pub async fn refresh(volume: &Volume) -> Result<(), FsError> {
     if volume.glocks.is_shared() {
         let _guard = volume.glocks.lock(Name::inode(volume.statfs_file), Mode::Shared).await?;
-        let counts = read(&volume.blocks(volume.statfs_file), volume.statfs_file).await?;
+        let mut counts = read(&volume.blocks(volume.statfs_file), volume.statfs_file).await?;
+        if volume.options.read_only && volume.glocks.journal_writers().is_some_and(|it| it.others.is_empty()) {
+            // No writer is there to add what failed nodes have left. The cache would return this node's own file as it
+            // was at the mount.
+            for (_, ino) in jindex::node_files(volume, "statfs_change").await? {
+                counts = counts.plus(decode(&volume.disk.read_meta(ino.addr(), BlockKind::DINODE).await?, ino)?);
+            }
+        }
         *volume.statfs_master.lock() = counts;
     }
     Ok(())

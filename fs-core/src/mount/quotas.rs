@@ -35,6 +35,10 @@ pub(super) async fn prepare(
         let all = jindex::node_files(volume, "quota_change").await?;
         changes.extend(all.into_iter().map(|(_, ino)| ino).filter(|ino| *ino != files.quota_change));
     }
+    if volume.options.read_only && volume.glocks.is_shared() {
+        // A writer can empty these files at any time, and their changes would then count twice.
+        changes.clear();
+    }
     leftover::recover(volume, &changes).await?;
     if recounts && !volume.options.read_only {
         maintenance::begin_recount(volume).await?;

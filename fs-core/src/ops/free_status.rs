@@ -26,7 +26,7 @@ const EVICTION_MAX: Duration = Duration::from_secs(2);
 /// A node that has freed nothing for this long is blocked.
 const STALL_MAX: Duration = Duration::from_secs(10);
 
-/// The state of one node. Later releases may append fields.
+/// The state of one node.
 #[derive(Debug, Clone, Copy, FromBytes, IntoBytes, Immutable)]
 #[repr(C)]
 pub(crate) struct FreeStatus {
@@ -59,6 +59,13 @@ impl FreeStatus {
             unpublished_blocks: u64::try_from(volume.journal.local().free).unwrap_or(0).into(),
         }
     }
+}
+
+/// Whether the peer that holds journal `jid` has mounted read-only, and so never writes that journal's change files.
+/// It says so in a byte after its status, which 0.5.0 omits.
+pub(crate) async fn is_read_only_peer(volume: &Volume, jid: u32) -> bool {
+    let reply = with_lock_timeout(&volume.env, REPLY_TIMEOUT, volume.glocks.glimpse(Name::node(jid))).await;
+    matches!(reply, Ok(Some(Some(reply))) if reply.get(size_of::<u64>() + size_of::<FreeStatus>()) == Some(&1))
 }
 
 /// The status of each peer that reports one, with its journal.

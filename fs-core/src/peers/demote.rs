@@ -108,7 +108,8 @@ async fn demote_iopen(volume: &Volume, ino: InodeNo) {
 async fn serve_glimpse(volume: &Volume, glimpse_request: GlimpseRequest) {
     let reply = if glimpse_request.name == Name::node(volume.journal.jid()) {
         volume.refs.freeing.retry_requested.notify_one();
-        Some([device_size::report(volume).as_slice(), FreeStatus::of(volume).as_bytes()].concat())
+        let is_read_only = [u8::from(volume.options.read_only)];
+        Some([device_size::report(volume).as_slice(), FreeStatus::of(volume).as_bytes(), &is_read_only].concat())
     } else if glimpse_request.name == Name::journal(volume.journal.jid()) {
         Some(PeerStats::encode(&volume.stats(), &volume.glocks.contention().top(PeerStats::WAITS_MAX, |_| true)))
     } else {

@@ -548,6 +548,39 @@ fn kill_nodes(mut nodes: Mounts, rounds: usize) {
     nodes.end();
 }
 
+/// The writer must add the changes of a failed node to the free space and the quotas, although it cannot get the glock
+/// of that node's journal.
+#[test]
+fn a_read_only_node_that_takes_a_failed_nodes_journal_hides_no_usage() {
+    let _watchdog = Watchdog::minutes("a read-only node after a failure", 5);
+    let Some(mut nodes) = Mounts::new("nodes-read-only", 2) else { return };
+    std::mem::take(&mut nodes.mounts).into_iter().for_each(Mount::umount);
+    let options = "quota=on,commit=3600";
+    nodes.mounts.push(nodes.mount_with(0, options));
+    let failing = nodes.mount_with(1, options);
+    let mut file = File::create(failing.path("file")).unwrap();
+    std::os::unix::fs::fchown(&file, Some(7), None).unwrap();
+    file.write_all(&[1; 1 << 20]).unwrap();
+    file.sync_all().unwrap();
+    drop(file);
+    failing.kill();
+    detach(&nodes.dir(1));
+    nodes.mounts.push(nodes.mount_with(1, "quota=on,ro"));
+
+    nodes.mounts.remove(0).umount();
+    let report = run(need::lunfs(), ["quota".as_ref(), nodes.dir(1).as_os_str(), "report".as_ref(), "--json".as_ref()]);
+    let report: serde_json::Value = serde_json::from_str(&report.ok().stdout).unwrap();
+    let user = report["quotas"].as_array().unwrap().iter().find(|quota| quota["id"] == 7);
+    assert_eq!(user.map(|quota| &quota["used_blocks"]), Some(&257.into()), "the dinode and 1 MiB");
+    let free = |dir: &Path| rustix::fs::statvfs(dir).unwrap().f_bfree;
+    let free_for_reader = free(&nodes.dir(1));
+    nodes.mounts.remove(0).umount();
+    nodes.volume().assert_clean();
+    nodes.mounts.push(nodes.mount(0));
+    assert_eq!(free(&nodes.dir(0)), free_for_reader);
+    nodes.end();
+}
+
 /// A node that has touched many files does not keep their glocks, nor the memory that they take.
 #[test]
 fn unused_glocks_are_demoted() {
