@@ -47,12 +47,11 @@ const fn is_invisible(char: char) -> bool {
 
 /// `time` as a date in UTC, in the form of ISO 8601.
 pub fn date(time: Timestamp) -> String {
-    // The calendar repeats every 400 years, and humantime knows only the years from 1970 to 9999.
+    // The calendar repeats every 400 years, and jiff knows only the years up to 9999.
     const ERA_S: i64 = 146_097 * 86_400;
-    let in_first_era = UNIX_EPOCH + Duration::from_secs(time.sec.rem_euclid(ERA_S).unsigned_abs());
-    let text = humantime::format_rfc3339_seconds(in_first_era).to_string();
-    let (year, rest) = text.trim_end_matches('Z').split_once('-').unwrap_or_default();
-    format!("{:04}-{rest}.{:09}Z", year.parse().unwrap_or(0) + time.sec.div_euclid(ERA_S) * 400, time.nsec)
+    let in_first_era = jiff::Timestamp::from_second(time.sec.rem_euclid(ERA_S)).unwrap_or_default();
+    let year = i64::from(jiff::tz::Offset::UTC.to_datetime(in_first_era).year()) + time.sec.div_euclid(ERA_S) * 400;
+    format!("{year:04}-{}.{:09}Z", in_first_era.strftime("%m-%dT%H:%M:%S"), time.nsec)
 }
 
 #[cfg(test)]

@@ -150,9 +150,8 @@ fn log_line(json: &str) -> Option<String> {
     };
     let field = |name: &str| entry.get(name).and_then(Value::as_str);
     field("TARGET").filter(|target| !target.starts_with("service::supervisor::output"))?;
-    let since_1970 = Duration::from_micros(field("__REALTIME_TIMESTAMP")?.parse().ok()?);
-    let time = humantime::format_rfc3339_millis(std::time::UNIX_EPOCH.checked_add(since_1970)?);
-    Some(format!("{time} [{}] {}\n", field("_PID").unwrap_or("-"), without_output(field("MESSAGE")?)))
+    let time = jiff::Timestamp::from_microsecond(field("__REALTIME_TIMESTAMP")?.parse().ok()?).ok()?;
+    Some(format!("{time:.3} [{}] {}\n", field("_PID").unwrap_or("-"), without_output(field("MESSAGE")?)))
 }
 
 /// Warnings and errors. Without journald, they include those of lunfs.

@@ -206,7 +206,7 @@ fn follow(daemon: &Daemon, mut report: Report, is_interrupted: &AtomicBool) -> a
 fn show(out: &mut Printer, daemon: &Daemon, report: &Report) -> anyhow::Result<()> {
     let text = |text: &Option<String>| text.as_ref().map(|text| escape(text.as_bytes()));
     let started = Timestamp { sec: i64::try_from(report.started_ms / 1000).unwrap_or(0), nsec: 0 };
-    let elapsed = humantime::format_duration(Duration::from_secs(report.elapsed_ms / 1000)).to_string();
+    let elapsed = format!("{:#}", jiff::SignedDuration::from_secs((report.elapsed_ms / 1000).cast_signed()));
     let rate = report.rate_bytes_per_s;
     let limit = if rate == 0 { "no limit".to_owned() } else { format!("{}/s", human_bytes(rate)) };
     out.field("state", serde_json::to_value(report.state)?)?;

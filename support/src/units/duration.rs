@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use jiff::fmt::friendly::{Spacing, SpanParser, SpanPrinter};
+
 /// Parses `30`, `1.5`, `500ms`, `2 min` or `1m30s` into milliseconds. A bare number counts seconds.
 pub fn parse_ms(text: &str) -> Result<u64, String> {
     let text = text.trim().to_lowercase();
@@ -14,20 +16,14 @@ pub fn parse_ms(text: &str) -> Result<u64, String> {
 }
 
 fn with_units(text: &str) -> Option<Duration> {
-    // The parser would join the digits of "1 30s".
-    let ends_in_digit = |word: &&str| word.ends_with(|last: char| last.is_ascii_digit());
-    let words: Vec<&str> = text.split_whitespace().collect();
-    let is_split = words
-        .windows(2)
-        .any(|pair| matches!(pair, [left, right] if ends_in_digit(left) && !right.starts_with(char::is_alphabetic)));
-    // It also panics if the sum comes within a second of 2^64 s, which these limits rule out.
-    let is_long = text.len() > 64 || text.split(|it: char| !it.is_ascii_digit()).any(|digits| digits.len() > 10);
-    if is_split || is_long { None } else { humantime::parse_duration(text).ok() }
+    let span = SpanParser::new().parse_span(text).ok()?;
+    // Months and years have no length without a date.
+    span.to_duration(jiff::civil::date(2001, 1, 1)).ok()?.try_into().ok()
 }
 
 /// The shortest form that [`parse_ms`] reads back, for up to a day.
 pub fn format_ms(millis: u64) -> String {
-    humantime::format_duration(Duration::from_millis(millis)).to_string().replace(' ', "")
+    SpanPrinter::new().spacing(Spacing::None).unsigned_duration_to_string(&Duration::from_millis(millis))
 }
 
 #[cfg(test)]

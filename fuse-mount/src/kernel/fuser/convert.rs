@@ -19,20 +19,6 @@ impl From<Errno> for fuser::Errno {
     }
 }
 
-// Released callers use the same two conversions with the types of fuser 0.18.
-
-impl From<fuser_0_18::INodeNo> for FuseNodeId {
-    fn from(ino: fuser_0_18::INodeNo) -> Self {
-        Self(ino.0)
-    }
-}
-
-impl From<Errno> for fuser_0_18::Errno {
-    fn from(errno: Errno) -> Self {
-        Self::from_i32(errno.0)
-    }
-}
-
 /// The kernel's value for a request without a user or group. No process has this ID, so it grants nothing.
 const NO_ID: u32 = u32::MAX;
 
