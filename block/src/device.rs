@@ -32,7 +32,6 @@ impl IoBuf {
     }
 
     /// A buffer of `len_bytes` for [`BlockDevice::read`]. Until then it may contain the data of an earlier buffer.
-    #[doc(hidden)]
     pub fn for_read(len_bytes: usize) -> Self {
         let mut memory = BufferMemory::reuse(len_bytes);
         memory.resize(len_bytes);
@@ -230,7 +229,6 @@ pub trait BlockDevice: Send + Sync + 'static {
     ///
     /// # Errors
     /// As [`BlockDevice::write`].
-    #[doc(hidden)]
     fn write_expendable(&self, offset_bytes: u64, data: IoBuf) -> IoFuture<'_, IoBuf> {
         self.write(offset_bytes, data, Durability::Cached)
     }
@@ -240,7 +238,6 @@ pub trait BlockDevice: Send + Sync + 'static {
     ///
     /// # Errors
     /// As [`BlockDevice::write`].
-    #[doc(hidden)]
     fn write_commit(&self, offset_bytes: u64, header: IoBuf, _closes_journal: bool) -> IoFuture<'_, IoBuf> {
         self.write(offset_bytes, header, Durability::Durable)
     }

@@ -7,9 +7,6 @@ use parking_lot::Mutex;
 
 use crate::device::{BlockDevice, DeviceError, Durability, Geometry, IoBuf, IoFuture, Operation};
 
-#[doc(hidden)]
-pub use crate::compat::faulty::*;
-
 /// An error to inject.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct InjectedFault {

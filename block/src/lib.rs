@@ -8,10 +8,8 @@
 //! * No device is opened for writing if it drops flushes, or if it is the parent of a checkpoint.
 //! * Overlapping writes in flight are not ordered. A caller that needs an order waits for the first write.
 
-#[doc(hidden)]
 pub mod aio;
 pub mod claim;
-mod compat;
 pub mod completion;
 pub mod device;
 pub mod faulty;

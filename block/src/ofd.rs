@@ -8,9 +8,6 @@
 use std::io;
 use std::os::fd::{AsFd, AsRawFd};
 
-#[doc(hidden)]
-pub use crate::compat::ofd::*;
-
 /// A byte range of a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Range {
@@ -75,7 +72,6 @@ pub fn is_locked(file: impl AsFd) -> io::Result<bool> {
 ///
 /// # Errors
 /// Errors of fcntl(2).
-#[doc(hidden)]
 pub fn is_part_locked(file: impl AsFd, part: Range) -> io::Result<bool> {
     let conflict = fcntl_lock(&file, libc::F_OFD_GETLK, LockType::Shared, part)?;
     Ok(i32::from(conflict.l_type) != libc::F_UNLCK)

@@ -105,7 +105,6 @@ pub async fn content(path: &Path, device: &dyn BlockDevice) -> Result<Content, D
 ///
 /// # Errors
 /// Read errors of the device.
-#[doc(hidden)]
 pub async fn is_blank(device: &dyn BlockDevice) -> Result<bool, DeviceError> {
     Ok(DiskSample::read(device).await?.is_blank())
 }

@@ -9,7 +9,7 @@ use std::time::{Duration, SystemTime};
 
 use block::claim::{Claim, Sharing};
 use cluster::area::ring::Event;
-use fuse_mount::control::ExtendedCommand;
+use control::ExtendedCommand;
 use inspect::cluster_area;
 use mounts::client::{Daemon, ResolvedSpec};
 use support::{proc, shell};

@@ -3,9 +3,6 @@
 use crate::id::{Generation, NodeId, Nonce, SLOT_COUNT_MAX, SlotNo, SlotSet};
 use crate::times::Lease;
 
-#[doc(hidden)]
-pub use crate::compat::epoch::*;
-
 /// The maximum number of members in an epoch. Victims have no such limit: an epoch can list one for each slot.
 pub const MEMBER_COUNT_MAX: usize = 64;
 

@@ -17,13 +17,11 @@
 extern crate mutant;
 
 pub mod area;
-mod compat;
 pub mod engine;
 pub mod epoch;
 pub mod fence;
 pub mod id;
 pub mod matrix;
-#[doc(hidden)]
 pub mod mutants;
 pub mod paxos;
 pub mod times;

@@ -1,6 +1,6 @@
 //! Tests the cluster area of an adopted volume, which lunfs did not format. That area is in a file, and a pointer
 //! before the superblock locates it.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)] // a test
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // a test
 
 use std::pin::pin;
 use std::sync::Arc;

@@ -97,7 +97,6 @@ impl Client {
     ///
     /// # Errors
     /// As [`Client::call`].
-    #[doc(hidden)]
     pub fn space(&self) -> Result<Space, ControlError> {
         match self.reply_to(ExtendedCommand::Space) {
             Err(error) if error.is_unknown_command() => Ok(Space { volume: self.volume()?, is_stale: false }),

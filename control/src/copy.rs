@@ -10,7 +10,6 @@ pub const BUSY_KEPT: Duration = Duration::from_secs(10 * 60);
 
 /// A copy after a step.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Report {
     /// Whether it needs more steps.
     pub state: State,
@@ -25,7 +24,6 @@ pub struct Report {
 /// Whether a copy needs more steps.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-#[non_exhaustive]
 pub enum State {
     /// The next step must follow within seconds.
     #[default]

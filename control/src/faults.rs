@@ -203,7 +203,6 @@ fn json_bytes(value: &impl Serialize) -> usize {
     serde_json::to_vec(value).map_or(0, |json| json.len())
 }
 
-#[doc(hidden)]
 impl Client {
     /// The faults of all nodes. The daemon waits for the disk for at most a few seconds.
     ///

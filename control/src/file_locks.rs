@@ -10,7 +10,6 @@ use super::{ExtendedCommand, FileLock};
 /// The locks that programs hold or wait for, with the contended files first.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct FileLocks {
     pub locks: Vec<ProgramLock>,
     /// By inode, the paths of these files and of those that requests wait for. Invalid UTF-8 is replaced.
@@ -23,7 +22,6 @@ pub struct FileLocks {
 
 /// A lock and its owner.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct ProgramLock {
     /// The node on which the process runs.
     pub node: String,
@@ -39,7 +37,6 @@ impl ProgramLock {
     }
 }
 
-#[doc(hidden)]
 impl Client {
     /// The file locks of all nodes, or only those of `inode`. The daemon waits for its peers for at most a second.
     ///

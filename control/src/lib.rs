@@ -17,52 +17,35 @@
 //! * A client that disconnects, or closes only its sending side, has abandoned its request. The daemon interrupts the
 //!   request if it can.
 //! * A daemon replies to an unknown command or version with an error. Every reply carries the daemon's own version.
-//!
-//! The items that this documentation shows are a stable interface. Those marked `#[doc(hidden)]` are internal to lunfs
-//! and may change in any release; their JSON form is stable like the rest of the protocol.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use fs_core::error::FsError;
 use fs_core::fs::Fs;
-use fs_core::mount::peers::Unreported;
+use fs_core::ops::device_size::Unreported;
 pub use node::status::{
     ErrorReply, Fencing, FileLock, LockCall, Locks, NodeState, NodeStatus, Nodes, Wait, WaitingRequest,
 };
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-#[doc(hidden)]
 pub use self::client::Client;
-pub use compat::*;
 
 pub mod activity;
 mod client;
-mod compat;
-#[doc(hidden)]
 pub mod copy;
-#[doc(hidden)]
 pub mod faults;
 pub mod fence;
-#[doc(hidden)]
 pub mod file_locks;
-#[doc(hidden)]
 pub mod latency;
-#[doc(hidden)]
 pub mod loss;
-#[doc(hidden)]
 pub mod path;
-#[doc(hidden)]
 pub mod quotas;
-#[doc(hidden)]
 pub mod roster;
-#[doc(hidden)]
 pub mod scrub;
 mod services;
-#[doc(hidden)]
 pub mod symptoms;
-#[doc(hidden)]
 pub mod usage;
 
 /// Version of the protocol. It rises when a field changes its meaning or goes away.
@@ -70,10 +53,8 @@ pub const VERSION: u32 = 1;
 /// The layout of the ledger, which a daemon passes to its successor.
 pub const LEDGER_VERSION: u64 = 1;
 /// [`LEDGER_VERSION`] and the extensions which this release maintains, for [`ExtendedCommand::Restart`].
-#[doc(hidden)]
 pub const LEDGER_VERSIONS: [u64; 3] = [LEDGER_VERSION, 2, 3];
 /// Longest line, in bytes.
-#[doc(hidden)]
 pub const LINE_MAX_BYTES: u64 = 64 << 10;
 
 /// A request, which the client sends as one line.
@@ -88,7 +69,6 @@ pub struct Request {
 
 /// A [`Request`] with an [`ExtendedCommand`].
 #[derive(Debug, Serialize, Deserialize)]
-#[doc(hidden)]
 pub struct ExtendedRequest {
     pub version: u32,
     #[serde(flatten)]
@@ -146,7 +126,6 @@ pub enum Command {
 /// Commands that release 0.1.0 does not have. On the socket, they have the same form as a [`Command`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "command", rename_all = "snake_case")]
-#[non_exhaustive]
 pub enum ExtendedCommand {
     /// Makes all changes of this node durable, including page writeback that the kernel has already sent. No result.
     Sync,
@@ -171,7 +150,6 @@ pub enum ExtendedCommand {
         methods: Vec<String>,
     },
     /// Changes the cluster key on all members. No result.
-    #[doc(hidden)]
     RotateKey {
         /// Returns to the key that the volume was made with.
         reset: bool,
@@ -187,10 +165,8 @@ pub enum ExtendedCommand {
         request: ServiceRequest,
     },
     /// The services with all their settings: a [`service::admin::Overview`].
-    #[doc(hidden)]
     Services,
     /// Changes the services: a `Result` of a [`service::admin::Plan`] or a [`service::catalog::Rejection`].
-    #[doc(hidden)]
     EditServices {
         /// The change.
         edit: service::edit::Edit,
@@ -219,37 +195,28 @@ pub enum ExtendedCommand {
     /// How the daemon has taken over the mount: a `mounts::restart::Takeover`, or null if it is the first one.
     Takeover,
     /// The faults of all nodes: [`faults::Faults`]. Only root gets paths and processes.
-    #[doc(hidden)]
     Faults,
     /// Clears faults, and ends this node's refusal of changes: a [`faults::Cleared`].
-    #[doc(hidden)]
     Clear,
     /// As [`Command::Volume`]: a [`Space`].
-    #[doc(hidden)]
     Space,
     /// The versions of the nodes, and the offline nodes: a [`roster::Roster`].
-    #[doc(hidden)]
     Roster,
     /// A [`symptoms::Symptoms`].
-    #[doc(hidden)]
     Symptoms,
     /// Drops an offline node from the list. No result.
-    #[doc(hidden)]
     Forget {
         /// Its name.
         node: String,
     },
     /// An object that tells for each service whether it is running and ready on this node. It never waits.
-    #[doc(hidden)]
     Readiness,
     /// Starts, shows or cancels the online check.
-    #[doc(hidden)]
     Scrub {
         /// The subcommand.
         request: scrub::Request,
     },
     /// Locks a directory for this node, until each holder has unlocked it. Fails with EBUSY on a conflict. No result.
-    #[doc(hidden)]
     LockDirectory {
         /// The client keeps it open or mounted.
         inode: u64,
@@ -259,19 +226,16 @@ pub enum ExtendedCommand {
         is_sole: bool,
     },
     /// Ends the directory locks of a holder, if it has any. No result.
-    #[doc(hidden)]
     UnlockDirectory {
         /// As in [`ExtendedCommand::LockDirectory`].
         holder: u64,
     },
     /// The extent of the latest loss: a [`loss::Affected`], or null if this daemon does not know it.
-    #[doc(hidden)]
     Affected {
         /// The inodes of the directories to examine.
         directories: Vec<u64>,
     },
     /// Works for about a second on the copy of a directory tree: a [`copy::Report`]. An error ends the copy.
-    #[doc(hidden)]
     CopyTree {
         /// The inode of the directory, which the client keeps open.
         source: u64,
@@ -281,16 +245,13 @@ pub enum ExtendedCommand {
         is_point_in_time: bool,
     },
     /// The file locks of all nodes: a [`file_locks::FileLocks`]. Only root gets paths and program names.
-    #[doc(hidden)]
     FileLocks {
         /// Only the locks of this inode.
         inode: Option<u64>,
     },
     /// The fullest quotas: a list of [`quotas::QuotaUsage`].
-    #[doc(hidden)]
     Quotas,
     /// Logs the event that an operator has run a command. No result.
-    #[doc(hidden)]
     RecordCommand {
         /// The operator's login name.
         user: String,
@@ -298,7 +259,6 @@ pub enum ExtendedCommand {
         line: String,
     },
     /// The busiest programs and the disk requests of all nodes: a [`usage::Usage`]. Only root gets names and paths.
-    #[doc(hidden)]
     Usage,
 }
 
@@ -320,7 +280,6 @@ pub enum ServiceRequest {
 
 impl Command {
     /// Whether only root may ask for it.
-    #[doc(hidden)]
     pub const fn needs_root(&self) -> bool {
         match self {
             Self::Volume | Self::Nodes | Self::Locks | Self::Journals { add: 0 } => false,
@@ -331,7 +290,6 @@ impl Command {
 }
 
 impl ExtendedCommand {
-    #[doc(hidden)]
     pub const fn needs_root(&self) -> bool {
         match self {
             Self::Sync | Self::Failure | Self::Fencing | Self::RequestCounts => false,
@@ -404,7 +362,6 @@ pub struct Volume {
 
 /// A mounted volume, and whether its figures are up to date.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[doc(hidden)]
 pub struct Space {
     /// The volume.
     pub volume: Volume,
@@ -462,7 +419,6 @@ impl Grown {
         Self::with(fs, Unreported::Refuse).await
     }
 
-    #[doc(hidden)]
     pub async fn with(fs: &Fs, unreported: Unreported) -> Result<Self, FsError> {
         let added_bytes = fs.grow_with(unreported).await?;
         let space = fs.statfs().await?;

@@ -62,7 +62,6 @@ pub struct Process {
 
 /// The extent of a loss.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Affected {
     /// The refused processes.
     pub processes: Vec<u32>,

@@ -11,7 +11,6 @@ pub const QUOTAS_MAX: usize = 500;
 /// A quota that has a limit.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct QuotaUsage {
     /// `user`, `group` or `dir`.
     pub kind: String,
@@ -22,7 +21,6 @@ pub struct QuotaUsage {
     pub limit_bytes: u64,
 }
 
-#[doc(hidden)]
 impl Client {
     /// The fullest quotas.
     ///

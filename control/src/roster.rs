@@ -66,7 +66,6 @@ impl Roster {
     }
 }
 
-#[doc(hidden)]
 impl Client {
     /// The versions of the nodes, and the offline nodes.
     ///

@@ -13,7 +13,6 @@ pub const PAGE: usize = 20;
 /// Each request gets the [`Report`] of the daemon's latest scrub, or null if it has run none.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-#[non_exhaustive]
 pub enum Request {
     /// Starts a scrub. A rate of zero is no limit.
     Start { data: bool, rate_bytes_per_s: u64 },
@@ -25,7 +24,6 @@ pub enum Request {
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-#[non_exhaustive]
 pub enum State {
     #[default]
     Running,
@@ -37,7 +35,6 @@ pub enum State {
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct Report {
     pub state: State,
     /// Why it was cancelled or has failed.
@@ -63,7 +60,6 @@ pub struct Report {
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct Finding {
     pub block: u64,
     pub inode: Option<u64>,
@@ -73,7 +69,6 @@ pub struct Finding {
     pub corruption: Option<String>,
 }
 
-#[doc(hidden)]
 impl Client {
     /// Waits at most `limit` for the reply.
     ///

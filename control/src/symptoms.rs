@@ -8,7 +8,6 @@ use serde::{Deserialize, Serialize};
 /// The state of one node. Every client may read it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct Symptoms {
     /// The size of the volume.
     pub size_bytes: u64,
@@ -47,7 +46,6 @@ pub struct Symptoms {
 /// The calls that a node has shipped to the holder of a glock, and that have ended.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct ShippedCalls {
     pub count: u64,
     pub duration: Duration,
@@ -56,7 +54,6 @@ pub struct ShippedCalls {
 /// The program that a node runs for each event.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct EventProgram {
     /// It need not exist.
     #[serde(with = "crate::path")]
@@ -68,7 +65,6 @@ pub struct EventProgram {
 /// A scrub that has checked the whole volume.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct LastScrub {
     /// The node that ran it.
     pub node: String,
@@ -89,7 +85,6 @@ impl Symptoms {
 /// The memory use of a daemon.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct Memory {
     /// Its resident set.
     pub resident_bytes: u64,

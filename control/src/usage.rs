@@ -8,7 +8,6 @@ use super::client::{Client, ControlError};
 /// Rates over the latest interval of each node, which lasts at least a second.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct Usage {
     /// The nodes that have completed an interval.
     pub disks: Vec<DiskUsage>,
@@ -21,7 +20,6 @@ pub struct Usage {
 /// The device requests of one node, without heartbeats.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct DiskUsage {
     /// The node's slot and generation.
     pub id: String,
@@ -34,7 +32,6 @@ pub struct DiskUsage {
 /// The processes of one name on one node.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct Program {
     pub node: String,
     /// `None` if the client may not see it. Invalid UTF-8 is replaced, as in `path`.
@@ -83,7 +80,6 @@ impl Usage {
     }
 }
 
-#[doc(hidden)]
 impl Client {
     /// The usage of all nodes. Nodes count only while a client keeps asking, so the first reply is empty.
     ///

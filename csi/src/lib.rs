@@ -2,13 +2,9 @@
 //!
 //! The `driver` serves the CSI calls on a mounted pool. The `agent` keeps the pool mounted on its host. Neither is on
 //! the data path, so both can be killed at any time.
-//!
-//! Every item is `#[doc(hidden)]`: this crate is internal to the `lunfs` program and may change in any release.
 
-#[doc(hidden)]
 pub mod agent;
 mod demand;
-#[doc(hidden)]
 pub mod driver;
 mod status;
 

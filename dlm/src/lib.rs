@@ -3,12 +3,10 @@
 #[macro_use(invariant, mutant)]
 extern crate mutant;
 
-mod compat;
 pub mod flock;
 mod invariant;
 pub mod lockspace;
 mod mode;
-#[doc(hidden)]
 pub mod mutants;
 mod name;
 pub mod placement;
@@ -17,7 +15,6 @@ mod table;
 mod value;
 pub mod wire;
 
-pub use compat::*;
 pub use lockspace::{
     Counts, EpochRecord, Fault, HOLDERS_MAX, Input, Lockspace, Misuse, Output, RangeInput, RangeListing, Reclaiming,
     RequestFlags, Subjects,

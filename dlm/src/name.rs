@@ -41,7 +41,6 @@ impl RangeId {
     /// [`InTheWay`](crate::RangeAnswer::InTheWay) and that request. Deadlock detection does not see such a wait, so
     /// the caller must limit it. The ID carries the flag because masters of earlier releases do not interpret it.
     #[must_use]
-    #[doc(hidden)]
     pub const fn with_flag(sequence: u64, yields: bool) -> Self {
         Self(Self::HAS_FLAG | sequence << 1 | yields as u64)
     }

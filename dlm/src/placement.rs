@@ -5,9 +5,6 @@
 
 use crate::name::{NodeId, ResourceName};
 
-#[doc(hidden)]
-pub use crate::compat::placement::*;
-
 /// The number of buckets. Part of the protocol.
 pub const BUCKETS: u16 = 1024;
 

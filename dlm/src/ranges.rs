@@ -19,9 +19,6 @@ use crate::name::{NodeId, RangeId};
 use crate::wire::{DeadlockProbe, Refusal};
 pub(crate) use table::RangeTable;
 
-#[doc(hidden)]
-pub use crate::compat::ranges::*;
-
 /// The most ranges of one file that the owners on one node may hold and wait for.
 pub const RANGES_MAX: usize = 10_000;
 

@@ -7,9 +7,6 @@
 use crate::error::FsError;
 use crate::format::block_size::BlockSize;
 
-#[doc(hidden)]
-pub use crate::compat::acl::*;
-
 /// Attribute name of the access ACL, without the prefix `system.`.
 pub const ACCESS: &[u8] = b"posix_acl_access";
 /// Attribute name of the default ACL, which new inodes in a directory inherit, without the prefix `system.`.

@@ -50,7 +50,6 @@ pub trait Edit: Blocks + Send {
     fn allocate(&mut self, owner: InodeNo, goal: BlockAddr) -> impl Future<Output = Result<BlockAddr, FsError>> + Send;
 
     /// As [`Edit::allocate`], and reserves the following blocks for `owner`.
-    #[doc(hidden)]
     fn allocate_in_window(
         &mut self,
         owner: InodeNo,
@@ -66,7 +65,6 @@ pub trait Edit: Blocks + Send {
     fn free_meta(&mut self, addr: BlockAddr) -> impl Future<Output = Result<(), FsError>> + Send;
 
     /// Records that the transaction changes the entry `name` of `dir`.
-    #[doc(hidden)]
     fn note_entry_change(&mut self, _dir: InodeNo, _name: &[u8]) {}
 
     /// The timestamp of this transaction.

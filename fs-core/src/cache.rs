@@ -31,9 +31,6 @@ use crate::format::meta::{self, BlockKind};
 use crate::grant_seq::{GrantCounter, GrantSeq};
 use crate::types::{BlockAddr, InodeNo};
 
-#[doc(hidden)]
-pub use crate::compat::cache::*;
-
 /// The number of shards, each of which has its own mutex.
 const SHARDS: usize = 16;
 /// The bytes that a dinode header and the other records of its inode take from the limit of the cache.

@@ -139,14 +139,12 @@ impl FsError {
 
     /// Whether the caller should return EXDEV, for which this released type has no variant.
     #[must_use]
-    #[doc(hidden)]
     pub fn crosses_quota(&self) -> bool {
         matches!(self, Self::Unsupported(CROSSES_QUOTA))
     }
 
     /// Whether the device has failed a read. That fails one operation and does not make the node withdraw.
     #[must_use]
-    #[doc(hidden)]
     pub fn is_unreadable(&self) -> bool {
         matches!(self, Self::Device(error) if matches!(**error, DeviceError::Io { operation: Operation::Read, .. }))
     }
@@ -200,7 +198,6 @@ pub(crate) fn unless_unreadable<T>(result: Result<T, FsError>) -> Result<Option<
 
 /// The rules of the on-disk format, one variant each. Mount, operations and fsck all report corruption by these names.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
 pub enum CorruptKind {
     /// The block does not start with the GFS2 magic number.
     #[error("not a metadata block (magic number {found:#010x})")]

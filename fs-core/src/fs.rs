@@ -10,7 +10,6 @@ use std::sync::atomic::Ordering;
 use tokio::sync::watch;
 
 use crate::error::FsError;
-#[doc(hidden)]
 pub use crate::ops::directory_quota::query::DirectoryQuota;
 use crate::types::InodeNo;
 pub use crate::types::options::{DataOrder, MountOptions, NewOwner, Replay, Synchronous};
@@ -39,7 +38,6 @@ mod space;
 mod stats;
 mod sync;
 mod takeover;
-#[doc(hidden)]
 pub mod tree_copy;
 mod xattrs;
 
@@ -80,7 +78,6 @@ impl Fs {
     }
 
     /// Makes operations apply the permission rules that depend on `credentials`. Only the first call has an effect.
-    #[doc(hidden)]
     pub fn check_credentials(&self, credentials: Box<dyn crate::credentials::CallerCredentials>) {
         self.volume.disk.credentials.set(credentials).ok();
         let disk = Arc::clone(&self.volume.disk);

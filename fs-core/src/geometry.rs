@@ -5,9 +5,6 @@ use crate::format::block_size::BlockSize;
 use crate::format::rgrp::{self, BLOCKS_PER_BYTE};
 use crate::format::superblock;
 
-#[doc(hidden)]
-pub use crate::compat::geometry::*;
-
 const KIB: u64 = 1024;
 const MIB: u64 = 1024 * KIB;
 

@@ -18,20 +18,15 @@ use crate::env::Env;
 use crate::error::FsError;
 use crate::glock::calls::CallRecord;
 
-#[doc(hidden)]
-pub use crate::compat::interrupt::*;
-
 /// A source of interruption for an operation, such as a signal to the calling process or a timeout.
 pub trait Interrupt: Send + Sync {
     /// Completes when the operation is to be interrupted.
     fn came(&self) -> Pin<Box<dyn Future<Output = ()> + Send + '_>>;
 
     /// Called when the operation is about to change the volume.
-    #[doc(hidden)]
     fn on_change(&self) {}
 
     /// Where the operation records a change that it ships, instead of calling `on_change`.
-    #[doc(hidden)]
     fn call_record(&self) -> Option<&dyn CallRecord> {
         None
     }
@@ -75,7 +70,6 @@ impl Drop for RestoreScope {
 }
 
 /// Interrupts when the value is true.
-#[doc(hidden)]
 impl Interrupt for tokio::sync::watch::Receiver<bool> {
     fn came(&self) -> Pin<Box<dyn Future<Output = ()> + Send + '_>> {
         Box::pin(async { drop(self.clone().wait_for(|is_set| *is_set).await) })
@@ -88,7 +82,6 @@ pub async fn interruptible<T>(interrupt: Box<dyn Interrupt>, operation: impl Fut
 }
 
 /// As [`interruptible`], for an operation that is pinned already.
-#[doc(hidden)]
 pub fn interruptible_by<F: Future + Unpin>(
     interrupt: impl Interrupt + 'static,
     mut operation: F,

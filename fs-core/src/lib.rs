@@ -23,8 +23,6 @@ pub mod blocks;
 mod bounded;
 pub mod cache;
 pub mod check;
-mod compat;
-#[doc(hidden)]
 pub mod credentials;
 mod data_runs;
 pub mod dir;
@@ -43,7 +41,6 @@ pub mod inode;
 pub mod interrupt;
 pub mod journal;
 pub mod mount;
-#[doc(hidden)]
 pub mod mutants;
 pub mod ops;
 mod patterns;
@@ -51,15 +48,11 @@ mod peers;
 mod prefetch;
 pub mod quota;
 mod ranges;
-#[doc(hidden)]
 pub mod scrub;
 pub mod stage;
 pub mod stats;
 pub mod types;
-#[doc(hidden)]
 pub mod unreadable;
 pub mod volume;
 mod watch;
 pub mod xattr;
-
-pub use compat::*;

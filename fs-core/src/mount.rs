@@ -58,14 +58,6 @@ pub use clean::{make_clean, unmount};
 pub use system::read_superblock;
 use system::{REPAIR, SystemInodes};
 
-#[doc(hidden)]
-pub use crate::compat::mount::*;
-
-/// Keeps the public path of an option for growing a volume.
-pub mod peers {
-    pub use crate::ops::device_size::Unreported;
-}
-
 /// The most by which inode generations jump each time that a node acquires a resource group. File handles hold only 32
 /// bits of a generation.
 const GENERATION_JUMP_MAX: u64 = 1 << 12;

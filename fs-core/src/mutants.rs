@@ -1,4 +1,4 @@
-//! Declares the mutants of this crate: deliberate faults that its tests must detect. Not a stable interface.
+//! Declares the mutants of this crate: deliberate faults that its tests must detect.
 
 use std::cell::Cell;
 

@@ -20,7 +20,6 @@ const LOG_BURST: u32 = 10;
 
 /// A block whose last read failed.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct UnreadableBlock {
     /// Its address, in filesystem blocks.
     pub block: BlockAddr,

@@ -16,10 +16,6 @@ use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use fs_core::attr::{
-    Allocation, Attr, Capabilities, DirEntry, FileKind, InodeFlags, OpenFlags, RenameMode, SeekTarget, SetAttr,
-    SetXattr, WriteFlags,
-};
 use fs_core::error::{CorruptKind, FsError};
 use fs_core::format::block_size::BlockSize;
 use fs_core::format::dinode::flags::SYSTEM;
@@ -27,6 +23,10 @@ use fs_core::format::meta::BlockKind;
 use fs_core::format::superblock::Superblock;
 use fs_core::fs::Fs;
 use fs_core::ops::copy::FilePosition;
+use fs_core::types::attr::{
+    Allocation, Attr, Capabilities, DirEntry, FileKind, InodeFlags, OpenFlags, RenameMode, SeekTarget, SetAttr,
+    SetXattr, WriteFlags,
+};
 use parking_lot::Mutex;
 
 use crate::common::damage::{ACL, Base, attribute, damage, get, make_bases, put, seal};

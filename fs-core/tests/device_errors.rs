@@ -11,18 +11,17 @@ use std::sync::Arc;
 
 use block::device::{BlockDevice, IoBuf, Operation};
 use block::faulty::FaultyDevice;
-use fs_core::addr::{BlockAddr, InodeNo};
-use fs_core::attr::{Allocation, Capabilities, DirEntry, FileKind, InodeFlags, OpenFlags, RenameMode, SetAttr};
 use fs_core::error::FsError;
 use fs_core::format::block_size::BlockSize;
 use fs_core::format::meta::{self, BlockKind};
 use fs_core::fs::Fs;
 use fs_core::ops::copy::FilePosition;
+use fs_core::types::addr::{BlockAddr, InodeNo};
+use fs_core::types::attr::{Allocation, Capabilities, DirEntry, FileKind, InodeFlags, OpenFlags, RenameMode, SetAttr};
 use test_kit::disk::ScratchedDisk;
 
-use crate::common;
 use crate::common::{
-    ForkDisk, Maker, ROOT, Step, checker, fsck_objects, mount, new_volume, pattern, read_whole, run, write_all,
+    self, ForkDisk, Maker, ROOT, Step, checker, fsck_objects, mount, new_volume, pattern, read_whole, run, write_all,
 };
 
 /// So small that the workload reads from the device.

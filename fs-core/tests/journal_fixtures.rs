@@ -10,8 +10,6 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use block::device::{BlockDevice, IoBuf};
-use fs_core::addr::{BlockAddr, InodeNo};
-use fs_core::attr::Timestamp;
 use fs_core::format::block_size::BlockSize;
 use fs_core::format::superblock::{OFFSET_BYTES, Superblock};
 use fs_core::journal::chain::Bounds;
@@ -19,6 +17,8 @@ use fs_core::journal::extents::{Extent, JournalMap};
 use fs_core::journal::head;
 use fs_core::journal::owner::Owners;
 use fs_core::journal::recover::{Recovery, Replayed};
+use fs_core::types::addr::{BlockAddr, InodeNo};
+use fs_core::types::attr::Timestamp;
 
 /// The offset of the directory entries or block pointers in a dinode.
 const DINODE_PAYLOAD: usize = 232;

@@ -2,8 +2,6 @@
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::cast_possible_truncation, clippy::cast_possible_wrap)] // a test
 
-use crate::common::checker;
-
 use std::collections::BTreeMap;
 use std::future::Future;
 use std::path::Path;
@@ -13,11 +11,13 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use block::OpenOptions;
-use fs_core::addr::InodeNo;
-use fs_core::attr::{Caller, RenameMode, SeekTarget, SetAttr, Timestamp, WriteFlags};
 use fs_core::env::Env;
 use fs_core::error::FsError;
 use fs_core::fs::{Fs, MountOptions};
+use fs_core::types::addr::InodeNo;
+use fs_core::types::attr::{Caller, RenameMode, SeekTarget, SetAttr, Timestamp, WriteFlags};
+
+use crate::common::checker;
 
 struct HostEnv;
 

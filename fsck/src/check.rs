@@ -4,11 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use block::device::BlockDevice;
-use fs_core::addr::BlockAddr;
 use fs_core::check::report::{Progress, Report, Watch};
 use fs_core::check::rule::{Finding, Rule};
 use fs_core::check::{self, Options};
 use fs_core::error::CorruptKind;
+use fs_core::types::addr::BlockAddr;
 use parking_lot::Mutex;
 use pollster::block_on;
 

@@ -8,11 +8,11 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use block::device::BlockDevice;
-use fs_core::addr::BlockAddr;
 use fs_core::check::read::{Image, Reader};
 use fs_core::format::block_size::BlockSize;
 use fs_core::format::meta::{self, BlockKind, RawMetaHeader};
 use fs_core::format::superblock::Superblock;
+use fs_core::types::addr::BlockAddr;
 use pollster::block_on;
 use zerocopy::FromBytes;
 

@@ -6,7 +6,6 @@ use block::device::DeviceError;
 
 /// Why a check or repair stopped.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum Error {
     /// The device has neither a superblock nor other metadata.
     #[error("not a lunfs or GFS2 volume")]

@@ -2,13 +2,13 @@
 
 use std::collections::BTreeMap;
 
-use fs_core::addr::BlockAddr;
-use fs_core::attr::Timestamp;
 use fs_core::check::read::Image;
 use fs_core::format::log::{self, DESCRIPTOR_BYTES, DescriptorKind, LogHeader, RawLogHeader};
 use fs_core::format::meta::{self, BlockKind};
 use fs_core::journal::chain::Bounds;
 use fs_core::journal::recover::Recovery;
+use fs_core::types::addr::BlockAddr;
+use fs_core::types::attr::Timestamp;
 use pollster::block_on;
 use zerocopy::FromBytes;
 

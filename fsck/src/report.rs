@@ -1,8 +1,8 @@
 //! The progress, problems and repairs that a run reports.
 
-use fs_core::addr::InodeNo;
 use fs_core::check::report::CheckStage;
 pub use fs_core::check::rule::Severity;
+use fs_core::types::addr::InodeNo;
 
 /// A phase of a run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

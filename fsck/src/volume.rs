@@ -5,11 +5,11 @@ use std::sync::Arc;
 use std::time::SystemTime;
 
 use block::device::BlockDevice;
-use fs_core::addr::InodeNo;
-use fs_core::attr::Timestamp;
 use fs_core::check::checksums;
 use fs_core::check::report::Report;
 use fs_core::format::repair_state::RepairState;
+use fs_core::types::addr::InodeNo;
+use fs_core::types::attr::Timestamp;
 use pollster::block_on;
 
 use crate::area::{self, Inspection};
@@ -113,7 +113,6 @@ impl Volume {
     /// As `reason_to_check`, before a change of the UUID. The kernel cannot mount an adopted volume, so a log without
     /// the stamp is no reason there.
     #[must_use]
-    #[doc(hidden)]
     pub fn reason_to_keep_uuid(&self) -> Option<&'static str> {
         self.sign_of_corruption(self.has_foreign_log && !self.identity.is_lunfs())
     }
@@ -175,7 +174,6 @@ impl Volume {
     ///
     /// # Errors
     /// `Undecided` if there is a [reason to check](Self::reason_to_keep_uuid) it; failures of the device.
-    #[doc(hidden)]
     pub fn plan_uuid(&self, uuid: [u8; 16]) -> Result<Plan> {
         if let Some(reason) = self.reason_to_keep_uuid() {
             return Err(Error::Undecided(reason.to_owned()));

@@ -11,8 +11,8 @@ use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime};
 
-use fs_core::addr::InodeNo;
-use fs_core::attr::{
+use fs_core::types::addr::InodeNo;
+use fs_core::types::attr::{
     Attr, Caller, DirEntry, FileKind, OpenFlags, RenameMode, SeekTarget, SetAttr, Timestamp, WriteFlags,
 };
 use fuse_mount::kernel::{

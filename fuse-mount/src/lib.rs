@@ -20,7 +20,6 @@ extern crate mutant;
 mod bounded;
 mod caller;
 mod coherence;
-mod compat;
 pub mod daemon;
 mod file_locks;
 mod frontend;
@@ -28,16 +27,12 @@ mod guardian;
 pub mod handlers;
 pub mod kernel;
 pub mod mount;
-#[doc(hidden)]
 pub mod mutants;
 mod programs;
 mod proxy;
 pub mod quota;
-#[doc(hidden)]
 pub mod simulation;
 mod system;
 mod takeover;
 
 pub use node::error;
-
-pub use compat::*;

@@ -1,4 +1,4 @@
-//! The mutants of this crate: deliberate faults that its tests must detect. Not a stable interface.
+//! The mutants of this crate: deliberate faults that its tests must detect.
 //!
 //! Each mutant removes the guard against one race with the kernel. The header of each module below, in `coherence`,
 //! describes its race in full.

@@ -7,7 +7,6 @@
 // Safe Rust cannot make an ioctl.
 #![allow(unsafe_code)]
 
-#[doc(hidden)]
 pub mod directory;
 
 use std::fs::File;

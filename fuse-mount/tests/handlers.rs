@@ -6,11 +6,11 @@
 use std::sync::Arc;
 
 use block::mem::MemDevice;
-use fs_core::attr::{
-    Caller, FileKind, OpenFlags, RenameMode, SeekTarget, SetAttr, SetXattr, Timestamp, WriteFlags, XattrMode,
-};
 use fs_core::format::dinode::RawDinode;
 use fs_core::fs::{Fs, MountOptions};
+use fs_core::types::attr::{
+    Caller, FileKind, OpenFlags, RenameMode, SeekTarget, SetAttr, SetXattr, Timestamp, WriteFlags, XattrMode,
+};
 use fuse_mount::daemon::clock::Clock;
 use fuse_mount::handlers::Handlers;
 use fuse_mount::kernel::{Entry, Errno, FuseNodeId, LookupResult, Process, Reader};
@@ -138,7 +138,7 @@ async fn full_readdirplus_reply_continues_after_its_last_entry() {
     let (mut names, mut after) = (Vec::new(), 0);
     loop {
         let (mut slots_left, before, start) = (7, names.len(), after);
-        let mut add = |name: &fs_core::attr::DirEntry, entry: &Entry| {
+        let mut add = |name: &fs_core::types::attr::DirEntry, entry: &Entry| {
             slots_left -= 1;
             if slots_left < 0 {
                 return false;

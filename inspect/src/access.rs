@@ -24,7 +24,6 @@ use crate::text::escape;
 
 /// Why the volume cannot be repaired now.
 #[derive(Debug)]
-#[non_exhaustive]
 pub enum Busy {
     /// The device is claimed on this machine.
     Local,

@@ -30,7 +30,6 @@ pub enum Presence {
 
 /// A node that has not unmounted the volume.
 #[derive(Debug)]
-#[non_exhaustive]
 pub struct Node {
     pub id: NodeId,
     /// Its node descriptor; empty if no valid record has it.

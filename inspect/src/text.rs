@@ -1,9 +1,8 @@
 //! Formats names and times for display.
 
 use std::fmt::Write as _;
-use std::time::{Duration, UNIX_EPOCH};
 
-use fs_core::attr::Timestamp;
+use fs_core::types::attr::Timestamp;
 
 /// `name` with everything but printable text escaped, so that it cannot send control sequences to a terminal.
 pub fn escape(name: &[u8]) -> String {
@@ -26,7 +25,6 @@ pub fn escape(name: &[u8]) -> String {
 
 /// `text` without control sequences. Unlike [`escape`], it keeps line breaks and backslashes, so it suits a whole
 /// message whose names may or may not be escaped already.
-#[doc(hidden)]
 #[must_use]
 pub fn printable(text: &str) -> String {
     let mut shown = String::with_capacity(text.len());

@@ -3,11 +3,11 @@
 //!
 //! Its blocks are contiguous: dinode, hash table blocks, leaves.
 
-use fs_core::addr::{BlockAddr, InodeNo};
-use fs_core::attr::{FileKind, Timestamp};
 use fs_core::format::block_size::BlockSize;
 use fs_core::format::dinode::DIR_DEPTH_MAX;
 use fs_core::format::dirent::{self, DirentTarget};
+use fs_core::types::addr::{BlockAddr, InodeNo};
+use fs_core::types::attr::{FileKind, Timestamp};
 
 use crate::tree::Tree;
 

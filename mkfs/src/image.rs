@@ -1,14 +1,14 @@
 //! Builds the blocks of a new volume, with their checksums: dinodes, indirect blocks, directories, resource group
 //! headers and the superblock.
 
-use fs_core::addr::{BlockAddr, InodeNo};
-use fs_core::attr::{FileKind, Timestamp};
 use fs_core::format::block_size::BlockSize;
-use fs_core::format::dinode::{Dinode, RawDinode, flags};
+use fs_core::format::dinode::{self, Dinode, RawDinode, flags};
+use fs_core::format::indirect;
 use fs_core::format::meta::{self, BlockKind, RawMetaHeader};
 use fs_core::format::rgrp::{BlockState, RgrpHeader, RgrpLocation};
 use fs_core::format::superblock::{self, RawInum, RawSuperblock};
-use fs_core::format::{dinode, indirect};
+use fs_core::types::addr::{BlockAddr, InodeNo};
+use fs_core::types::attr::{FileKind, Timestamp};
 use zerocopy::FromBytes;
 
 use crate::directory::{Entry, Shape, write_entries};

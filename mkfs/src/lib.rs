@@ -16,7 +16,6 @@ pub mod rgrps;
 mod share;
 pub mod signature;
 mod sink;
-#[doc(hidden)]
 pub mod stripe;
 pub mod system;
 pub mod tree;

@@ -1,13 +1,13 @@
 //! Computes the layout of a volume from the options and the size, without accessing a device.
 
 use block::device::Geometry;
-use fs_core::addr::BlockAddr;
 use fs_core::format::block_size::BlockSize;
 use fs_core::geometry::{
     ALIGN_BYTES, AREA_VOLUME_BYTES_MIN, ClusterArea, FIRST_RGRP_BYTES_WITHOUT_AREA, LARGE_AREA_VOLUME_BYTES_MIN,
     RgrpShape,
 };
 use fs_core::ops::label;
+use fs_core::types::addr::BlockAddr;
 
 use crate::error::PlanError;
 use crate::options::{
@@ -115,7 +115,6 @@ impl Plan {
     /// The same volume with its resource groups aligned to `stripe`; `None` if it is too small for that. `options` are
     /// those of this plan. The first group stays at the end of the cluster area, where a repair expects it.
     #[must_use]
-    #[doc(hidden)]
     pub fn aligned(&self, stripe: Stripe, options: &Options) -> Option<Self> {
         let dimensions = Dimensions { size_bytes: self.size_bytes, block_size: self.block_size };
         Self::lay_out(dimensions, self.journals, self.journal_bytes(), Some(stripe), options)

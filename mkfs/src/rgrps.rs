@@ -1,9 +1,9 @@
 //! Lays out the resource groups: one for each journal, one for the system files, and the rest of nearly equal size.
 
-use fs_core::addr::BlockAddr;
 use fs_core::format::block_size::BlockSize;
 use fs_core::format::rgrp::RgrpLocation;
 use fs_core::geometry::RgrpShape;
+use fs_core::types::addr::BlockAddr;
 
 /// Consecutive resource groups of the same length.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

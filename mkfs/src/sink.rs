@@ -1,8 +1,8 @@
 //! Merges blocks in ascending order into large writes, and keeps several writes in flight.
 
 use block::device::{BlockDevice, DeviceError, Durability, IoBuf, IoFuture};
-use fs_core::addr::BlockAddr;
 use fs_core::format::block_size::BlockSize;
+use fs_core::types::addr::BlockAddr;
 use futures_util::future::poll_immediate;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 

@@ -15,7 +15,6 @@ const EXCESS_WIDTHS: u64 = 5;
 
 /// The stripe geometry of a device.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Stripe {
     unit_bytes: u64,
     width_bytes: u64,

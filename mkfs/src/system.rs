@@ -3,10 +3,10 @@
 //! Formal numbers follow the order of `mkfs.gfs2`: journals, master, jindex, per_node, three files for each node, inum,
 //! statfs, rindex, quota, root. The addresses differ from those of `mkfs.gfs2`: a node's files follow its journal.
 
-use fs_core::addr::InodeNo;
-use fs_core::attr::FileKind;
 use fs_core::format::block_size::BlockSize;
 use fs_core::format::rgrp::RINDEX_ENTRY_BYTES;
+use fs_core::types::addr::InodeNo;
+use fs_core::types::attr::FileKind;
 
 use crate::directory::{Entry, Shape};
 use crate::options::MIB;

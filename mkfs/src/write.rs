@@ -6,13 +6,13 @@ use std::time::Duration;
 use block::device::{BlockDevice, DeviceError, Durability, IoBuf};
 use block::probe::TAIL_BYTES;
 use cluster::times::Lease;
-use fs_core::addr::BlockAddr;
 use fs_core::format::log::{self, NewHeader, StatfsDelta};
 use fs_core::format::marker::{self, RawMarker};
 use fs_core::format::meta::{self, BlockKind};
 use fs_core::format::rgrp::BlockState;
 use fs_core::format::superblock;
 use fs_core::format::system_files::{RawInumRange, RawQuota, RawStatfs};
+use fs_core::types::addr::BlockAddr;
 use zerocopy::IntoBytes;
 
 use crate::error::MkfsError;

@@ -146,7 +146,6 @@ impl Collector {
     }
 
     /// The data behind the status page and the terminal view. [`Snapshot`] is released, and so cannot gain the usage.
-    #[doc(hidden)]
     #[must_use]
     pub fn snapshot_with_usage(&self) -> (Snapshot, Usage) {
         self.usage.refresh();

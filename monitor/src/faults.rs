@@ -5,7 +5,6 @@ use serde::Serialize;
 
 /// One corrupt or unreadable block, lost file or process.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-#[non_exhaustive]
 pub struct FaultRow {
     /// The node that reports it.
     pub node: String,

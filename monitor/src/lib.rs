@@ -13,7 +13,6 @@
 
 mod cached_query;
 mod collector;
-mod compat;
 mod faults;
 pub mod http;
 mod metrics;
@@ -26,10 +25,7 @@ pub mod top;
 
 pub use cached_query::CachedQuery;
 pub use collector::Collector;
-pub use compat::*;
-#[doc(hidden)]
 pub use faults::FaultRow;
 pub use rates::{NodeRates, Sample};
-#[doc(hidden)]
 pub use remedy::Part;
 pub use snapshot::{Event, FenceMethod, Health, Node, Service, Snapshot, Source, Space, Status};

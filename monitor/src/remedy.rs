@@ -8,7 +8,6 @@ const PROGRAMS: [&str; 4] = ["lunfs ", "umount ", "systemctl ", "du "];
 /// A part of a description.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
-#[non_exhaustive]
 pub enum Part {
     /// Sentences.
     Prose(String),

@@ -24,34 +24,26 @@ pub trait Source: Send + Sync + 'static {
     /// The latest events of the cluster, oldest first.
     fn events(&self) -> Option<Vec<Event>>;
     /// The faults on record, with their paths and processes.
-    #[doc(hidden)]
     fn faults(&self) -> Option<Faults> {
         None
     }
     /// The memory use of the daemon.
-    #[doc(hidden)]
     fn memory(&self) -> Option<control::symptoms::Memory> {
         None
     }
     /// The memory use and the latest scrub.
-    #[doc(hidden)]
     fn symptoms(&self) -> Option<control::symptoms::Symptoms> {
-        let mut symptoms = control::symptoms::Symptoms::default();
-        symptoms.memory = Some(self.memory()?);
-        Some(symptoms)
+        Some(control::symptoms::Symptoms { memory: Some(self.memory()?), ..Default::default() })
     }
     /// The busiest programs and the disk requests of all nodes.
-    #[doc(hidden)]
     fn usage(&self) -> Option<control::usage::Usage> {
         None
     }
     /// The fullest quotas.
-    #[doc(hidden)]
     fn quotas(&self) -> Option<Vec<control::quotas::QuotaUsage>> {
         None
     }
     /// The versions, the offline nodes and the counters of service events.
-    #[doc(hidden)]
     fn roster(&self) -> Option<Roster> {
         None
     }
@@ -59,7 +51,6 @@ pub trait Source: Send + Sync + 'static {
     ///
     /// # Errors
     /// The reason why this node serves no service.
-    #[doc(hidden)]
     fn readiness(&self) -> Result<BTreeMap<String, bool>, String> {
         Err("this node runs no services".to_owned())
     }

@@ -61,13 +61,13 @@ impl Source for TestSource {
     }
 
     fn usage(&self) -> Option<Usage> {
-        let mut program = Program::default();
-        program.name = Some("secret-program".to_owned());
-        program.process = Some(41);
-        program.path = Some("/secret".to_owned());
-        let mut usage = Usage::default();
-        usage.programs.push(program);
-        Some(usage)
+        let program = Program {
+            name: Some("secret-program".to_owned()),
+            process: Some(41),
+            path: Some("/secret".to_owned()),
+            ..Program::default()
+        };
+        Some(Usage { programs: vec![program], ..Usage::default() })
     }
 
     fn events(&self) -> Option<Vec<Event>> {

@@ -29,7 +29,6 @@ pub fn draw(frame: &mut Frame<'_>, snapshot: &Snapshot, age: Duration, has_color
 }
 
 /// One screen as plain text, without its last line, which explains the keys.
-#[doc(hidden)]
 #[must_use]
 pub fn text(snapshot: &Snapshot, usage: &Usage) -> String {
     let mut buffer = Buffer::empty(TEXT_AREA);
@@ -50,7 +49,6 @@ pub fn text(snapshot: &Snapshot, usage: &Usage) -> String {
 }
 
 /// Fills `buffer` with a snapshot that was taken `age` ago.
-#[doc(hidden)]
 pub fn render(buffer: &mut Buffer, snapshot: &Snapshot, usage: &Usage, age: Duration, has_color: bool) {
     let status = &snapshot.status;
     let width = usize::from(buffer.area.width).max(1);

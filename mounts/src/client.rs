@@ -16,9 +16,6 @@ use crate::mountinfo::FsId;
 use crate::registry::{Registered, State, awaits_daemon};
 use crate::{spec, target};
 
-#[doc(hidden)]
-pub use crate::compat::client::*;
-
 /// The mounted volume or the device that a command-line argument refers to.
 #[derive(Debug)]
 pub enum ResolvedSpec {
@@ -115,7 +112,6 @@ impl Daemon {
 
     /// Makes all calls fail once `limit` has passed; see [`Client::is_overdue`].
     #[must_use]
-    #[doc(hidden)]
     pub fn with_time_limit(self, limit: Duration) -> Self {
         Self { client: self.client.with_time_limit(limit), ..self }
     }

@@ -14,13 +14,11 @@ const CONNECTIONS: &str = "/sys/fs/fuse/connections";
 const MINOR_BITS: u32 = 20;
 
 /// The kernel's internal device number, which names the connection. Filesystems without a device have major number 0.
-#[doc(hidden)]
 pub const fn number(fs: FsId) -> u32 {
     (fs.major << MINOR_BITS) | fs.minor
 }
 
 /// The inverse of [`number`].
-#[doc(hidden)]
 pub const fn with_number(number: u32) -> FsId {
     FsId { major: number >> MINOR_BITS, minor: number & ((1 << MINOR_BITS) - 1) }
 }
@@ -32,7 +30,6 @@ fn path(fs: FsId) -> PathBuf {
 /// One connection, for use across an unmount. A mount of type `fuse` has an anonymous device number, which another
 /// mount can take as soon as this one has ended, so the number alone does not identify it then.
 #[derive(Debug)]
-#[doc(hidden)]
 pub struct Connection {
     fs: FsId,
     /// Its directory in fusectl.

@@ -18,7 +18,6 @@ const LINKS_MAX: usize = 40;
 
 /// Why alerts are lost.
 #[derive(Debug)]
-#[non_exhaustive]
 pub enum Problem {
     CannotRun(io::Error),
     /// It has not been changed since this failure.

@@ -16,7 +16,6 @@ const MINOR_WRITES_THROUGH: u32 = 34;
 /// From this version (Linux 6.12), a direct open can be mapped. Earlier versions offer that too, but are untested.
 const MINOR_MAPS_DIRECT: u32 = 41;
 /// The version of Linux 6.18, which is the first to send SYNCFS to a `fuseblk` mount.
-#[doc(hidden)]
 pub const MINOR_SYNCFS: u32 = 45;
 /// For tests: makes lunfs treat the kernel as if it had no later minor version of FUSE than this.
 const MINOR_VARIABLE: &str = "LUNFS_FUSE_MINOR";
@@ -42,7 +41,6 @@ pub fn supports_shared_mappings(minor: u32) -> bool {
 }
 
 /// Whether that includes the descriptors that bypass the page cache, such as those with `O_APPEND`.
-#[doc(hidden)]
 #[must_use]
 pub const fn maps_direct_opens(minor: u32) -> bool {
     minor >= MINOR_MAPS_DIRECT
@@ -52,7 +50,6 @@ pub const fn maps_direct_opens(minor: u32) -> bool {
 ///
 /// # Errors
 /// The environment has a limit that is not a number.
-#[doc(hidden)]
 pub fn fuse_minor_max() -> io::Result<u32> {
     let Some(value) = std::env::var_os(MINOR_VARIABLE).filter(|value| !value.is_empty()) else { return Ok(u32::MAX) };
     value.to_str().and_then(|text| text.parse().ok()).ok_or_else(|| {
@@ -62,7 +59,6 @@ pub fn fuse_minor_max() -> io::Result<u32> {
 }
 
 /// Whether the environment forbids the features of this minor version of FUSE.
-#[doc(hidden)]
 #[must_use]
 pub fn is_withheld(minor: u32) -> bool {
     fuse_minor_max().is_ok_and(|max| max < minor)
@@ -70,7 +66,6 @@ pub fn is_withheld(minor: u32) -> bool {
 
 /// Whether the kernel counts the copies of pages that it writes back. Only kernels before Linux 6.17 have that counter.
 /// `None` if the counters cannot be read.
-#[doc(hidden)]
 #[must_use]
 pub fn counts_writeback_copies() -> Option<bool> {
     static COUNTS: LazyLock<Option<bool>> =

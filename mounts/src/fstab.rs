@@ -28,7 +28,6 @@ pub fn has_generator() -> bool {
 
 /// One line of fstab.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Line {
     /// A path, or a tag such as `LABEL=`.
     pub source: String,
@@ -98,7 +97,6 @@ pub fn link_to(device: &Path) -> Option<PathBuf> {
 ///
 /// # Errors
 /// A message for the operator.
-#[doc(hidden)]
 pub fn check_line_ends() -> Result<(), String> {
     // findmnt(8) and mount(8) obey the same variable.
     let path = PathBuf::from(std::env::var_os("LIBMOUNT_FSTAB").unwrap_or_else(|| "/etc/fstab".into()));

@@ -2,14 +2,10 @@
 //! daemons have recorded. Nothing here serves a FUSE request.
 
 pub mod client;
-mod compat;
 pub mod connection;
-#[doc(hidden)]
 pub mod event_program;
-#[doc(hidden)]
 pub mod faults;
 pub mod features;
-#[doc(hidden)]
 pub mod fstab;
 pub mod mountinfo;
 pub mod registry;

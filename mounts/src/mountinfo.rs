@@ -109,7 +109,6 @@ pub fn read() -> io::Result<Vec<Mount>> {
 ///
 /// # Errors
 /// When /proc is not there.
-#[doc(hidden)]
 pub fn read_with_roots() -> io::Result<Vec<(Mount, PathBuf)>> {
     of_process_with_roots("self")
 }
@@ -118,7 +117,6 @@ pub fn read_with_roots() -> io::Result<Vec<(Mount, PathBuf)>> {
 ///
 /// # Errors
 /// When it has exited.
-#[doc(hidden)]
 pub fn of_process_with_roots(process: impl fmt::Display) -> io::Result<Vec<(Mount, PathBuf)>> {
     let with_root = |line: &[u8]| parse_line(line).zip(line.split(|byte| *byte == b' ').nth(3).map(unescape));
     Ok(proc::bytes(process, "mountinfo")?.split(|byte| *byte == b'\n').filter_map(with_root).collect())
@@ -128,7 +126,6 @@ pub fn of_process_with_roots(process: impl fmt::Display) -> io::Result<Vec<(Moun
 ///
 /// # Errors
 /// When it has exited.
-#[doc(hidden)]
 pub fn of_process(pid: u32) -> io::Result<Vec<Mount>> {
     Ok(parse(&proc::bytes(pid, "mountinfo")?))
 }

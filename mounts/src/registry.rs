@@ -97,7 +97,6 @@ fn file_of(folder: &Path, fs: FsId) -> PathBuf {
 /// A marker file which shows that a guardian holds the connection of a mount for the next daemon. It is valid only
 /// while it is locked.
 #[derive(Debug)]
-#[doc(hidden)]
 pub struct StandbyMarker {
     file: File,
     path: PathBuf,
@@ -153,7 +152,6 @@ impl Drop for StandbyMarker {
 }
 
 /// Why the last attempt to replace the daemon of `fs` has failed.
-#[doc(hidden)]
 #[must_use]
 pub fn obstacle(fs: FsId) -> Option<Vec<u8>> {
     folders().iter().find_map(|folder| std::fs::read(file_of(folder, fs).with_extension(OBSTACLE)).ok())

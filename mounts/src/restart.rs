@@ -18,7 +18,6 @@ pub(crate) const WAIT_MAX: Duration = Duration::from_secs(120);
 
 /// How a daemon has taken over its mount from an earlier one.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Takeover {
     /// The release of the daemon.
     pub version: String,
@@ -40,7 +39,6 @@ pub struct Takeover {
 
 /// Why a restart has failed.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum RestartError {
     /// The daemon cannot be reached, or has refused. It goes on serving.
     #[error(transparent)]

@@ -52,7 +52,6 @@ pub fn is_dead(error: &io::Error) -> bool {
 ///
 /// # Errors
 /// `NotMounted`, or /proc is not mounted.
-#[doc(hidden)]
 pub fn find_mount(spec: &Path) -> Result<Mount, MountError> {
     let mounts = mountinfo::read().map_err(MountError::system("reading /proc/self/mountinfo"))?;
     let path: PathBuf = resolve(spec).unwrap_or_else(|_| spec.to_owned());

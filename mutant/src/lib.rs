@@ -61,7 +61,6 @@ pub fn ignore_invariants(ignores: bool) {
 }
 
 /// For [`invariant!`]. A second panic would abort the process before the first one is reported.
-#[doc(hidden)]
 #[must_use]
 pub fn ignores_invariants() -> bool {
     IGNORES_INVARIANTS.get() || std::thread::panicking()

@@ -1,4 +1,4 @@
-//! The mutants of this crate, for its tests. Not a stable interface.
+//! The mutants of this crate, for its tests.
 
 mutant::declare! {
     /// Faults of recovery and caching.

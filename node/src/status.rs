@@ -6,9 +6,6 @@ use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
 
-#[doc(hidden)]
-pub use crate::compat::status::*;
-
 /// The reply to a control request that failed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ErrorReply {

@@ -13,7 +13,7 @@ use bytes::Bytes;
 use cluster::area::{Area, AreaError, Flaw, Seal};
 use cluster::engine::io as membership;
 use cluster::times::Lease;
-use node::io::{Input, Output};
+use node::engine::io::{Input, Output};
 use node::runtime::member::{Client, Member, Settings};
 use parking_lot::Mutex;
 use tokio::runtime::Builder;
@@ -71,7 +71,7 @@ async fn protocol_violation_disconnects_the_peer_and_the_member_stays() {
     };
     let member = Member::join(settings, Arc::new(EventForwarder(sender))).unwrap();
     let me = wait_for_event(&mut outputs, |outputs| match outputs {
-        Output::Membership(membership::Output::Joined { node, .. }) => Some(node::lock_node(*node)),
+        Output::Membership(membership::Output::Joined { node, .. }) => Some(node::engine::lock_node(*node)),
         _ => None,
     })
     .await;

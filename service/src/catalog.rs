@@ -10,7 +10,6 @@ use crate::definition::{Definition, Invalid, NODES_MAX, Program, quoted, require
 use crate::options::{Options, Spec};
 
 /// The extended attribute of the root directory that holds the catalog. The mount hides it from processes.
-#[doc(hidden)]
 pub const ATTRIBUTE: &[u8] = b"trusted.lunfs.services";
 /// Most services on a volume. A node's status for all of them fits in one lock value block.
 pub const SERVICES_MAX: usize = 16;
@@ -81,8 +80,6 @@ pub enum Change {
 /// The reason for refusing a catalog or an edit, with the setting at fault.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[error("{reason}")]
-#[non_exhaustive]
-#[doc(hidden)]
 pub struct Rejection {
     /// The name of the service, and the name of its option.
     pub setting: Option<(String, String)>,

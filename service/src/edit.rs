@@ -11,7 +11,6 @@ use crate::options::{Options, Spec};
 /// A change of the catalog. It takes effect as a whole or not at all.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-#[non_exhaustive]
 pub enum Edit {
     /// A change that late 0.1.0 also supports.
     Change(Change),
@@ -51,7 +50,6 @@ pub enum Edit {
 /// The effect of an edit on one service.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-#[non_exhaustive]
 pub enum Effect {
     /// It is new.
     Added,

@@ -7,7 +7,6 @@ use serde::{Deserialize, Serialize};
 /// The kind of event of a service.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-#[non_exhaustive]
 pub enum Kind {
     /// This node has started it, and no other node had it just before.
     Started,
@@ -40,10 +39,8 @@ impl Kind {
 
 /// An event on this node. It contains no command and no output of a program, which may be secret.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Event {
     /// An event of a service.
-    #[non_exhaustive]
     Service {
         /// The name of the service.
         service: String,
@@ -57,7 +54,6 @@ pub enum Event {
         cause: String,
     },
     /// The operator has put a node in standby, or has taken it out.
-    #[non_exhaustive]
     Standby {
         /// The name of that node.
         node: String,

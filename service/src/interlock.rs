@@ -24,7 +24,6 @@ impl Interlock {
     }
 
     /// Whether no service is left.
-    #[doc(hidden)]
     #[must_use]
     pub fn is_idle(&self) -> bool {
         self.0.borrow().supervisors == 0

@@ -19,11 +19,9 @@ pub mod catalog;
 mod cgroup;
 mod clock;
 pub mod definition;
-#[doc(hidden)]
 pub mod edit;
 #[cfg(test)]
 mod edit_test;
-#[doc(hidden)]
 pub mod event;
 #[cfg(test)]
 mod formats_test;
@@ -33,11 +31,9 @@ mod interlock;
 pub mod locks;
 pub mod manager;
 pub mod node;
-#[doc(hidden)]
 pub mod options;
 mod placement;
 mod protocol;
-#[doc(hidden)]
 pub mod readiness;
 mod runner;
 mod scheduler;
@@ -51,5 +47,4 @@ mod unit;
 pub use address::is_floating;
 pub use interlock::Interlock;
 pub use unit::search_path;
-#[doc(hidden)]
 pub use unit::{is_stopping_with_disk, restart_harmed_units, start_late_units};

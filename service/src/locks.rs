@@ -199,7 +199,6 @@ impl Locks {
 
     /// Acquires an exclusive lock for another part of the node, and holds it until the result is dropped. `None` if the
     /// request is refused.
-    #[doc(hidden)]
     pub async fn hold(self: &Arc<Self>, name: ResourceName) -> Option<impl Send + use<>> {
         let lock = self.request_lock(name, None);
         lock.granted().await.then_some(lock)

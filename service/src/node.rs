@@ -56,37 +56,31 @@ pub trait Node: Send + Sync {
     fn set_runs_services(&self, runs_services: bool);
 
     /// The UUID of the volume. Definitions that were stored on another volume start no service.
-    #[doc(hidden)]
     fn volume_id(&self) -> Option<String> {
         None
     }
 
     /// The names of the members whose release cannot read a catalog with options or standby nodes.
-    #[doc(hidden)]
     fn older_members(&self) -> Vec<String> {
         Vec::new()
     }
 
     /// The names of the members of release 0.2.0, which cannot read a catalog with a space in a user or group.
-    #[doc(hidden)]
     fn members_of_0_2(&self) -> Vec<String> {
         Vec::new()
     }
 
     /// The names of the members of a release before 0.4.0, which would not restart a service.
-    #[doc(hidden)]
     fn members_before_0_4(&self) -> Vec<String> {
         Vec::new()
     }
 
     /// The names of the members of a release before 0.5.0, which would stop an unmanaged service.
-    #[doc(hidden)]
     fn members_before_0_5(&self) -> Vec<String> {
         Vec::new()
     }
 
     /// Records an event. It must not block.
-    #[doc(hidden)]
     fn record(&self, _event: &Event) {}
 
     /// Reads the stored catalog, if there is one. The future must be driven to its end.

@@ -16,7 +16,6 @@ const USER_MAX_BYTES: usize = 128;
 /// The settings that a [`Definition`] lacks. `None` selects the default.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct Options {
     /// The services that must be healthy on the same node before this one starts.
     pub after: Vec<String>,
@@ -110,7 +109,6 @@ fn validate_user(user: &str) -> Result<(), Invalid> {
 
 /// A service with all of its settings.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Spec {
     /// Name, nodes, addresses, check and program.
     pub definition: Definition,
@@ -135,7 +133,6 @@ impl Spec {
     }
 
     /// Whether both need the same programs and user on a host.
-    #[doc(hidden)]
     #[must_use]
     pub fn has_same_needs(&self, other: &Self) -> bool {
         let needs = |Self { definition, options }: &Self| {

@@ -51,7 +51,6 @@ impl Phase {
 /// The cause of a failure.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[serde(rename_all = "snake_case")]
-#[allow(missing_docs)] // The messages describe the variants.
 pub enum Cause {
     #[error("the program could not be started")]
     Start = 1,

@@ -114,7 +114,6 @@ fn has_exited(state: &str, threads: &str) -> bool {
 
 /// The `stat` of a thread, or of a process's main thread. Times are in clock ticks.
 #[derive(Debug)]
-#[non_exhaustive]
 pub struct Stat {
     pub name: String,
     pub state: char,
@@ -147,7 +146,6 @@ impl Stat {
 
 /// A line of `maps`.
 #[derive(Debug)]
-#[non_exhaustive]
 pub struct Mapping {
     pub addresses: Range<u64>,
     pub ino: u64,

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::path::Path;
 
-use fuse_mount::control::ExtendedCommand;
-use fuse_mount::control::client::Daemon;
+use control::ExtendedCommand;
+use mounts::client::Daemon;
 
 /// Reads the counts through the control socket, which causes no FUSE request.
 pub struct Counter(Daemon);

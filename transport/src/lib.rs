@@ -58,7 +58,6 @@
 //! # }
 //! ```
 
-mod compat;
 pub mod identity;
 pub mod link;
 pub mod mesh;

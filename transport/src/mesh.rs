@@ -38,9 +38,6 @@ use crate::secure::Credentials;
 use keys::AcceptedKeys;
 use peer::PeerHandle;
 
-#[doc(hidden)]
-pub use crate::compat::mesh::*;
-
 /// The TCP segment size, which fits every link that carries IPv6. Where hosts and switches differ in their MTU, larger
 /// segments are silently dropped, and reconnecting would not help.
 const SEGMENT_BYTES_MAX: u32 = 1200;
@@ -147,7 +144,6 @@ pub trait Handler: Send + Sync + 'static {
     fn event(&self, mesh: &Mesh, event: PeerEvent);
 
     /// Whether a new connection may carry its stream now. Otherwise it is closed, and both sides dial again.
-    #[doc(hidden)]
     fn admits_connections(&self) -> bool {
         true
     }

@@ -30,9 +30,6 @@ use crate::link::FRAME_BYTES_MAX;
 #[path = "secure_test.rs"]
 mod test;
 
-#[doc(hidden)]
-pub use crate::compat::secure::*;
-
 const PATTERN: &str = "Noise_NNpsk0_25519_ChaChaPoly_BLAKE2s";
 const PROLOGUE: &[u8] = b"lunfs nodes 1";
 const TAG_BYTES: usize = 16;

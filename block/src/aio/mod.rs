@@ -113,7 +113,6 @@ pub fn register_thread() {
 
 /// What the queue needs from a registered thread.
 #[derive(Debug, Clone, Copy)]
-#[non_exhaustive]
 pub enum RequiredAction {
     /// The queue is not in use.
     Nothing,

@@ -42,9 +42,6 @@ pub use error::VhdxError;
 pub(crate) use format::SIGNATURE;
 pub use inspect::{checkpoint_of, file_offset, is_vhdx};
 
-#[doc(hidden)]
-pub use crate::compat::vhdx::*;
-
 /// An open `.vhdx` file.
 pub struct VhdxDevice {
     raw: RawDevice,

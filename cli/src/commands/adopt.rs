@@ -33,7 +33,7 @@ pub(crate) struct Adopt {
 
 impl Run for Adopt {
     fn run(self) -> anyhow::Result<ExitCode> {
-        let is_new = fuse_mount::adopt::adopt(&self.device)?;
+        let is_new = node::admin::adopt::adopt(&self.device)?;
         if is_new {
             history::record(&self.device);
         }

@@ -6,7 +6,7 @@ use std::process::ExitCode;
 use anyhow::{Context, anyhow, bail, ensure};
 use block::claim::{Claim, Sharing};
 use clap::Args;
-use fuse_mount::control::faults::{Cleared, Faults};
+use control::faults::{Cleared, Faults};
 use fuse_mount::mount::{leftover, target};
 use inspect::health::faults;
 use inspect::volume::Volume;

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::anyhow;
 use clap::Args;
-use fuse_mount::control::{Space, Volume};
+use control::{Space, Volume};
 use mounts::client::Daemon;
 use serde_json::Value;
 

@@ -130,7 +130,6 @@ fn lines_of(finding: &Finding, columns: Option<usize>) -> Vec<String> {
                 Part::Prose(prose) => {
                     fill(&mut lines, format!("{start}{prose}"), &indent, columns.unwrap_or(usize::MAX))
                 }
-                _ => {}
             }
             start = &indent;
         }

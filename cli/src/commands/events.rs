@@ -8,7 +8,7 @@ use std::time::Duration;
 use anyhow::{Context, bail};
 use clap::Args;
 use cluster::area::ring::Event;
-use fs_core::attr::Timestamp;
+use fs_core::types::attr::Timestamp;
 use fuse_mount::mount::leftover;
 use inspect::cluster_area;
 use inspect::text::date;

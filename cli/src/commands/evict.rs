@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::Args;
-use fuse_mount::control::Command as Request;
+use control::Command as Request;
 use fuse_mount::daemon;
 use mounts::client::ResolvedSpec;
 

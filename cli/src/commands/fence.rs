@@ -9,12 +9,12 @@ use block::claim::{Claim, Sharing};
 use clap::{Args, Subcommand};
 use cluster::area::Area;
 use cluster::area::policy::Policy;
-use fuse_mount::control::Fencing;
-use fuse_mount::control::fence::FenceReport;
-use fuse_mount::member::fence::host_file::{self, HostFile};
-use fuse_mount::member::fence::methods;
+use control::Fencing;
+use control::fence::FenceReport;
 use inspect::cluster_area;
 use mounts::client::{ControlError, Daemon, ResolvedSpec};
+use node::linux::fence::host_file::{self, HostFile};
+use node::linux::fence::methods;
 
 use super::{Command, Run};
 use crate::history;
@@ -206,7 +206,7 @@ fn configure_host(
         file.set_agent(&source);
     }
     if let Some(device) = watchdog {
-        device.parse::<fuse_mount::member::fence::Timer>().map_err(|expected| anyhow!("watchdog: {expected}"))?;
+        device.parse::<node::linux::fence::Timer>().map_err(|expected| anyhow!("watchdog: {expected}"))?;
         file.set_watchdog(device);
     }
     let config = file.config()?;

@@ -5,7 +5,7 @@ use std::process::ExitCode;
 
 use anyhow::Context;
 use clap::Args;
-use fuse_mount::control::Command as Request;
+use control::Command as Request;
 use mounts::client::Daemon;
 use rustix::io::Errno;
 

@@ -5,10 +5,10 @@ use std::process::ExitCode;
 
 use anyhow::{Context, bail};
 use clap::Args;
+use control::{Command as Request, ExtendedCommand, Grown};
 use fs_core::quota;
-use fuse_mount::control::{Command as Request, ExtendedCommand, Grown};
-use fuse_mount::offline::{Access, Offline};
 use mounts::client::{Daemon, ResolvedSpec};
+use node::admin::offline::{Access, Offline};
 
 use super::{Command, Run};
 use crate::history;

@@ -5,10 +5,10 @@ use std::process::ExitCode;
 
 use anyhow::Context;
 use clap::{Args, ValueEnum};
+use control::{Command as Request, Journals as Answer};
 use fs_core::quota;
-use fuse_mount::control::{Command as Request, Journals as Answer};
-use fuse_mount::offline::{Access, Offline};
 use mounts::client::ResolvedSpec;
+use node::admin::offline::{Access, Offline};
 
 use super::{Command, Run};
 use crate::history;

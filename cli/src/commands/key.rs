@@ -6,11 +6,11 @@ use std::process::ExitCode;
 use anyhow::{Context, anyhow, bail, ensure};
 use clap::{Args, Subcommand};
 use cluster::area::keys::KeyState;
-use fuse_mount::control::ExtendedCommand;
+use control::ExtendedCommand;
 use fuse_mount::error::MountError;
-use fuse_mount::offline::{Access, open_raw};
 use inspect::cluster_area;
 use mounts::client::ResolvedSpec;
+use node::admin::offline::{Access, open_raw};
 
 use super::{Command, Run};
 use crate::history;

@@ -7,12 +7,12 @@ use std::process::ExitCode;
 use anyhow::Context;
 use block::OpenOptions;
 use clap::Args;
+use control::Command as Request;
 use fs_core::error::FsError;
 use fs_core::ops::label;
-use fuse_mount::control::Command as Request;
 use fuse_mount::daemon::foreign;
-use fuse_mount::offline::{Access, open_raw};
 use mounts::client::ResolvedSpec;
+use node::admin::offline::{Access, open_raw};
 
 use super::{Command, Run};
 use crate::history;

@@ -7,9 +7,9 @@ use std::process::ExitCode;
 
 use anyhow::{Context, bail};
 use clap::Args;
-use fuse_mount::control::activity::ContendedLock;
-use fuse_mount::control::file_locks::{FileLocks, ProgramLock};
-use fuse_mount::control::{FileLock, LockCall, Locks, Wait, WaitingRequest};
+use control::activity::ContendedLock;
+use control::file_locks::{FileLocks, ProgramLock};
+use control::{FileLock, LockCall, Locks, Wait, WaitingRequest};
 use monitor::top;
 use mounts::client::Daemon;
 use mounts::mountinfo::{self, FsId};

@@ -60,7 +60,7 @@ impl Run for Release {
         if let Some(table) = &self.table {
             label::check(table.as_bytes())?;
         }
-        fuse_mount::adopt::release(&self.device, protocol, self.table.as_deref())?;
+        node::admin::adopt::release(&self.device, protocol, self.table.as_deref())?;
         let mut out = Printer::new(self.format);
         out.field("lock_protocol", protocol)?;
         out.field_if("lock_table", self.table)?;

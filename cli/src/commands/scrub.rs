@@ -9,9 +9,9 @@ use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail};
 use clap::Args;
-use fs_core::attr::Timestamp;
-use fuse_mount::control::scrub::{Report, Request, State};
-use fuse_mount::control::symptoms::LastScrub;
+use control::scrub::{Report, Request, State};
+use control::symptoms::LastScrub;
+use fs_core::types::attr::Timestamp;
 use indicatif::{ProgressBar, ProgressStyle};
 use inspect::text::date;
 use mounts::client::{ControlError, Daemon};

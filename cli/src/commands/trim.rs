@@ -5,7 +5,7 @@ use std::process::ExitCode;
 
 use anyhow::{Context, bail};
 use clap::Args;
-use fuse_mount::control::{Command as Request, Trimmed};
+use control::{Command as Request, Trimmed};
 use mounts::client::ResolvedSpec;
 use support::units::size;
 

@@ -8,9 +8,9 @@ use anyhow::{Context, anyhow, bail, ensure};
 use clap::Args;
 use fs_core::format::superblock::Superblock;
 use fuse_mount::daemon::foreign;
-use fuse_mount::member::fence::host_file;
 use inspect::access::{Busy, Target};
 use mounts::client::ResolvedSpec;
+use node::linux::fence::host_file;
 use uuid::Uuid;
 
 use super::{Command, Run};

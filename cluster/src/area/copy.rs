@@ -28,7 +28,6 @@ pub fn detach(area: &mut [u8], pointer: &mut [u8], key: [u8; 32]) {
 }
 
 /// As [`detach`], for a copy that may get another UUID.
-#[doc(hidden)]
 pub fn detach_as(area: &mut [u8], pointer: &mut [u8], uuid: Option<[u8; 16]>, key: [u8; 32]) {
     let old_area = area.to_vec();
     area.fill(0);

@@ -68,17 +68,13 @@ impl Fences {
     pub const SAME_HOST: Self = Self(4);
     /// The node's watchdog might not stop its writes, and the operator has not accepted that risk. Only reports use
     /// this.
-    #[doc(hidden)]
     pub const UNSAFE_WATCHDOG: Self = Self(8);
     /// The node's fence agent relies on its watchdog, and it runs in a virtual machine. Only reports use this.
-    #[doc(hidden)]
     pub const UNSAFE_AGENT: Self = Self(16);
     /// The node runs in a virtual machine that a watchdog resets if it hangs, and that mounts the volume at boot. Only
     /// reports use this.
-    #[doc(hidden)]
     pub const REBOOT: Self = Self(32);
     /// The node has its machine reset if a fencing test requests that. 0.4.0 and earlier only hang.
-    #[doc(hidden)]
     pub const RESET_TEST: Self = Self(64);
 
     /// Whether all flags of `other` are set.

@@ -291,7 +291,6 @@ impl Area {
     ///
     /// # Errors
     /// The read failed.
-    #[doc(hidden)]
     pub async fn heartbeats(&self) -> Result<Vec<Heartbeat>, DeviceError> {
         let layout = &self.header.layout;
         let slots = self.read_range(layout.slots, SLOT_BYTES * u64::from(layout.slot_count)).await?;

@@ -23,7 +23,6 @@ const fn sector_offset(layout: &Layout, index: u8) -> u64 {
     layout.header_b + SECTOR_BYTES * (FIRST_SECTOR + index as u64)
 }
 
-#[doc(hidden)]
 impl Area {
     /// The content of each fault record, without trailing zeroes. It is empty if the record is unused or invalid.
     ///

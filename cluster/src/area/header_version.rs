@@ -11,7 +11,6 @@ use super::{Area, AreaError};
 
 const _: () = assert!(KEYS_END <= FEATURE_AT);
 
-#[doc(hidden)]
 impl Area {
     /// For each copy of the header, whether it has version 3; `None` if the copy is invalid or unreadable.
     pub async fn requires_directory_quotas(&self) -> [Option<bool>; 2] {

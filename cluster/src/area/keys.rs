@@ -125,7 +125,6 @@ fn derive(seal: &Seal, salt: [u8; 32]) -> [u8; 32] {
     if salt == ORIGINAL { seal.key } else { blake3::derive_key("lunfs cluster key", &[seal.key, salt].concat()) }
 }
 
-#[doc(hidden)]
 impl Area {
     /// The newer state of the two header copies.
     ///

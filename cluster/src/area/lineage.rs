@@ -28,7 +28,6 @@ const WRITER: u8 = 2;
 /// Identifies a heartbeat that the disk has acknowledged. Every later state of that disk holds this heartbeat, or a
 /// successor of it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Mark {
     pub(crate) node: NodeId,
     pub(crate) sequence: u64,
@@ -181,7 +180,6 @@ impl SlotLineage {
 
 /// The lineages of all slots of a disk.
 #[derive(Debug)]
-#[non_exhaustive]
 pub struct DiskLineage(Vec<(SlotNo, SlotLineage)>);
 
 impl DiskLineage {

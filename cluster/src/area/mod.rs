@@ -7,25 +7,20 @@
 pub mod copy;
 pub mod descriptor;
 pub mod device;
-#[doc(hidden)]
 pub mod faults;
 pub mod header;
 mod header_version;
 pub mod heartbeat;
 pub mod join_request;
-#[doc(hidden)]
 pub mod keys;
 pub mod layout;
-#[doc(hidden)]
 pub mod lineage;
 pub mod pointer;
 pub mod policy;
 pub(crate) mod reboot;
 pub mod register;
-#[doc(hidden)]
 pub mod release;
 pub mod ring;
-#[doc(hidden)]
 pub mod roster;
 pub mod seal;
 pub mod survey;
@@ -35,11 +30,7 @@ pub use device::{Area, AreaError};
 pub use layout::{Extent, Layout};
 pub use seal::{Flaw, Seal};
 
-#[doc(hidden)]
-pub use crate::compat::area::*;
-
 /// A new key or salt.
-#[doc(hidden)]
 #[must_use]
 pub fn random_key() -> [u8; 32] {
     let mut key = [0; 32];

@@ -118,10 +118,8 @@ pub struct Stored {
     /// A pending fencing test.
     pub test: Option<TestRequest>,
     /// The node that runs the test. Late 0.1.0 does not record it.
-    #[doc(hidden)]
     pub tester: Option<(SlotNo, Nonce)>,
     /// The test is of the method `reboot`, so the victim is to have its machine reset.
-    #[doc(hidden)]
     pub wants_reset: bool,
     sequence: u64,
     /// Index of the copy that `policy` comes from.
@@ -187,7 +185,6 @@ impl Area {
     ///
     /// # Errors
     /// The write failed.
-    #[doc(hidden)]
     pub async fn set_test_request_by(
         &self,
         tester: Option<NodeId>,

@@ -14,9 +14,6 @@ use crate::id::{Generation, NodeId, Nonce, SLOT_COUNT_MAX, SlotNo, SlotSet};
 use crate::paxos;
 use crate::times::Lease;
 
-#[doc(hidden)]
-pub use crate::compat::area_register::*;
-
 /// One decoded copy of a slot's register.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RegisterRecord {

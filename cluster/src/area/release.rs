@@ -59,7 +59,6 @@ impl std::fmt::Display for LunfsVersion {
     }
 }
 
-#[doc(hidden)]
 impl Area {
     /// The version in the last heartbeat of `node`; `None` if its slot holds no such heartbeat.
     ///

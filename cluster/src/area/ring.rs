@@ -129,14 +129,12 @@ impl Event {
     }
 
     /// The text of the event that an operator has run `command`, which starts with `lunfs`.
-    #[doc(hidden)]
     #[must_use]
     pub fn command(user: &str, node: &str, command: &str) -> String {
         format!("user {user} on {node} ran: {command}")
     }
 
     /// The arguments after `lunfs`, if `text` is that of [`Event::command`].
-    #[doc(hidden)]
     #[must_use]
     pub fn command_arguments(text: &str) -> Option<&str> {
         Some(text.strip_prefix("user ")?.split_once(" ran: lunfs ")?.1)
@@ -194,7 +192,6 @@ impl Area {
     ///
     /// # Errors
     /// A read or the write failed.
-    #[doc(hidden)]
     pub async fn log_without_joining(&self, at_ms: u64, text: &str) -> Result<(), DeviceError> {
         const NO_NODE: Nonce = Nonce(0);
         let header = self.header();

@@ -82,7 +82,6 @@ struct RawScrub {
 
 /// A scrub that has checked the whole volume. The greater of two is the newer one.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-#[non_exhaustive]
 pub struct CompletedScrub {
     /// Counts from 1. It orders the scrubs, because the clocks of the nodes may differ.
     number: u64,
@@ -96,7 +95,6 @@ pub struct CompletedScrub {
 
 /// A member or a victim of an epoch.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct PresentNode {
     /// Its incarnation.
     pub node: NodeId,
@@ -110,7 +108,6 @@ pub struct PresentNode {
 
 /// A node whose last mount has ended.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct AbsentNode {
     /// Its name.
     pub name: String,
@@ -292,7 +289,6 @@ fn has_failed(entry: &RosterEntry, epoch: &Epoch) -> bool {
     }
 }
 
-#[doc(hidden)]
 impl Area {
     /// Both copies of the roster. An unused or invalid copy is empty.
     async fn roster_copies(&self) -> Result<[Roster; 2], DeviceError> {

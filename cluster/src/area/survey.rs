@@ -10,9 +10,6 @@ use super::seal::Flaw;
 use crate::epoch::Epoch;
 use crate::id::SlotNo;
 
-#[doc(hidden)]
-pub use crate::compat::area_survey::*;
-
 /// The records of an area at one moment.
 #[derive(Debug, Clone)]
 pub struct Survey {

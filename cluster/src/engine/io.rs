@@ -8,9 +8,6 @@ use crate::epoch::Epoch;
 use crate::id::{Generation, NodeId, Nonce, SlotNo, Span, Tick};
 use crate::times::Lease;
 
-#[doc(hidden)]
-pub use crate::compat::engine_io::*;
-
 /// The configuration of an engine.
 #[derive(Debug, Clone)]
 pub struct Config {

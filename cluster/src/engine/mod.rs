@@ -51,16 +51,11 @@ use rand_xoshiro::SplitMix64;
 use rand_xoshiro::rand_core::{Rng, SeedableRng};
 
 pub use heartbeat::steady;
-#[doc(hidden)]
 pub use membership::partition;
 pub use membership::resume;
 pub use membership::stall;
-#[doc(hidden)]
 pub use reports::notice;
 pub use reports::status;
-
-#[doc(hidden)]
-pub use crate::compat::engine::*;
 
 use crate::area::descriptor::NodeDescriptor;
 use crate::area::heartbeat::TieBreakFlags;

@@ -7,7 +7,6 @@
 pub mod agent;
 pub mod machine;
 pub mod nvme;
-#[doc(hidden)]
 pub mod process;
 pub mod reservation;
 pub mod same_host;

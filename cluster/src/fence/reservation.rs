@@ -234,7 +234,6 @@ impl<R: Reservations> ReservationFence<R> {
     ///
     /// # Errors
     /// A command failed on all paths.
-    #[doc(hidden)]
     pub fn record_earlier_keys(&mut self, known: &[u64], kept: &[u64]) -> Result<(), FenceError> {
         // Without this type of reservation, a path's key may belong to other software.
         let listed: BTreeSet<u64> = if self.is_reserved()? { self.keys()? } else { Vec::new() }.into_iter().collect();
@@ -288,7 +287,6 @@ impl<R: Reservations> ReservationFence<R> {
 
     /// Whether the paths are known to keep separate reservations. The disk can then fence neither this node nor its
     /// peers.
-    #[doc(hidden)]
     #[must_use]
     pub const fn has_separate_paths(&self) -> bool {
         self.has_separate_paths

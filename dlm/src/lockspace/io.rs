@@ -127,7 +127,6 @@ impl RequestFlags {
     /// wait. This is encoded as an alternate mode equal to the requested one, which has no effect on masters of earlier
     /// releases.
     #[must_use]
-    #[doc(hidden)]
     pub const fn overtaking(mode: Mode, try_only: bool) -> Self {
         Self { try_only, alternate: Some(mode) }
     }

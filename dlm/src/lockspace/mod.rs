@@ -59,9 +59,6 @@ pub use lvb::glimpse::HOLDERS_MAX;
 pub use ranges::requester::{RangeInput, RangeListing};
 pub use recovery::reclaim::Reclaiming;
 
-#[doc(hidden)]
-pub use crate::compat::lockspace::*;
-
 /// This node's membership, and its progress through the current epoch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Phase {

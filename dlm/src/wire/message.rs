@@ -63,7 +63,6 @@ pub struct DeadlockProbe {
 /// `op` is the sequence number of a lock's request, `term` the number of a mastership, and `value` the lock value block
 /// (LVB). `asker` is the requester, `wish` the request or the ID of a byte-range request, and `manner` its flags.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[allow(missing_docs)] // The comments on the enum and its variants describe the fields.
 pub enum Message {
     /// The messages that follow on this stream were sent in this epoch.
     Marker { epoch: Epoch },
@@ -146,8 +145,6 @@ pub enum Message {
 
 /// Messages that release 0.1.0 does not know. They go only to nodes that have announced the extensions.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[allow(missing_docs)] // Each variant describes its fields.
-#[non_exhaustive]
 pub enum Extension {
     /// Master that is also the directory node, to the backup node: the sender masters this resource.
     Backup { name: ResourceName, confirm: bool },
@@ -164,12 +161,10 @@ pub enum Extension {
     /// The reply to either.
     Reclaimed { granted: bool },
     /// A `Down`, `Unlock` or `Granted` with a payload. Support for it is announced separately.
-    #[doc(hidden)]
     WithPayload { message: Message, payload: Payload },
 }
 
 /// Bytes that an exclusive holder passes to the next holders.
-#[doc(hidden)]
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Payload(pub(super) Arc<[u8]>);
 

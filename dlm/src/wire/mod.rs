@@ -19,9 +19,6 @@ pub use message::{AnyMessage, DeadlockProbe, Extension, LockRequest, Message, Pa
 
 use std::ops::RangeInclusive;
 
-#[doc(hidden)]
-pub use crate::compat::wire::*;
-
 /// The version that this release prefers.
 pub const VERSION: u8 = 1;
 /// The versions that this release supports.

@@ -8,6 +8,3 @@ pub mod rgrps;
 pub mod runs;
 mod search;
 pub mod trim;
-
-#[doc(hidden)]
-pub use crate::compat::alloc::*;

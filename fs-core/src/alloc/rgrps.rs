@@ -31,9 +31,6 @@ use crate::glock::service::{Mode, Name};
 use crate::glock::{GlockGuard, Glocks};
 use crate::types::{BlockAddr, InodeNo};
 
-#[doc(hidden)]
-pub use crate::compat::alloc_rgrps::*;
-
 /// Contiguous blocks of one group that change to the same state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct BitRun {

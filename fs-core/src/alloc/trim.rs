@@ -8,9 +8,6 @@ use crate::format::rgrp::{FLAG_TRIMMED, RgrpHeader};
 use crate::glock::GlockGuard;
 use crate::types::BlockAddr;
 
-#[doc(hidden)]
-pub use crate::compat::alloc_trim::*;
-
 /// Excludes trim batches and ENOSPC retries from each other, so that a retry sees all free blocks.
 ///
 /// It cannot deadlock. A retry waits only for the current batch, which needs no further lock. A trim does not wait for

@@ -8,9 +8,6 @@ use parking_lot::Mutex;
 use super::rule::{Finding, Rule, Severity};
 use crate::types::{BlockAddr, InodeNo};
 
-#[doc(hidden)]
-pub use crate::compat::check_report::*;
-
 /// A stage of a check.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CheckStage {
@@ -37,7 +34,6 @@ pub struct Progress {
 
 /// The use that an inode makes of a block.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Role {
     /// The dinode. It also holds stuffed data, stuffed directory entries or a stuffed hash table.
     Dinode,

@@ -56,7 +56,6 @@ impl Finding {
 
 /// A rule of the checker. Each message follows the prefix "block N: ".
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
 pub enum Rule {
     /// A rule of a single structure.
     #[error(transparent)]

@@ -10,9 +10,6 @@ use super::{U16, U32, U64};
 use crate::error::{CorruptKind, FsError};
 use crate::types::{BlockAddr, FileKind, InodeNo};
 
-#[doc(hidden)]
-pub use crate::compat::format_dirent::*;
-
 /// Size of [`RawDirent`], in bytes; the name follows.
 pub const DIRENT_HEADER_BYTES: usize = size_of::<RawDirent>();
 /// Size of [`RawLeaf`], in bytes; entries follow.

@@ -248,7 +248,6 @@ pub fn parse_header(block: &[u8], position: u32) -> Option<LogHeader> {
 }
 
 /// As [`parse_header`], at any position.
-#[doc(hidden)]
 #[must_use]
 pub fn parse_any_header(block: &[u8]) -> Option<LogHeader> {
     parse_header(block, RawLogHeader::ref_from_prefix(block).ok()?.0.blkno.get())
@@ -302,7 +301,6 @@ pub struct NewHeader {
 
 impl NewHeader {
     /// The header of block `blkno`, at `addr`, of a new journal: it has nothing to replay. Internal to lunfs.
-    #[doc(hidden)]
     #[must_use]
     pub fn clean(jid: u32, jinode: u64, blkno: u32, addr: u64, time: Timestamp) -> Self {
         let sequence = blkno.into();

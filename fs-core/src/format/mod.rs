@@ -17,7 +17,6 @@
 
 pub mod block_size;
 pub mod dinode;
-#[doc(hidden)]
 pub mod directory_quota;
 pub mod dirent;
 pub mod indirect;

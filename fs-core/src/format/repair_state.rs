@@ -14,7 +14,6 @@ pub const OFFSET_BYTES: u64 = 52 << 10;
 pub const SIZE_BYTES: usize = 4096;
 
 /// The longest note, in bytes.
-#[doc(hidden)]
 pub const NOTE_BYTES_MAX: usize = SIZE_BYTES - NOTE_OFFSET - size_of::<RawNote>();
 
 const NOTE_OFFSET: usize = 512;
@@ -94,7 +93,6 @@ impl RepairState {
     ///
     /// # Errors
     /// The device's.
-    #[doc(hidden)]
     pub async fn read_with_note(device: &dyn BlockDevice) -> Result<(Self, Vec<u8>), DeviceError> {
         let sector = device.read(OFFSET_BYTES, IoBuf::zeroed(SIZE_BYTES)).await?;
         Ok((Self::decode(&sector), note_in(&sector).unwrap_or_default().to_vec()))
@@ -132,7 +130,6 @@ impl RepairState {
     ///
     /// # Errors
     /// The device's.
-    #[doc(hidden)]
     pub async fn write_with_note(self, device: &dyn BlockDevice, note: &[u8]) -> Result<(), DeviceError> {
         let mut raw = RawRepairState::new_zeroed();
         if self != Self::default() {

@@ -10,9 +10,6 @@ use crate::error::{CorruptKind, FsError};
 use crate::types::BlockAddr;
 pub use crate::types::block::BlockState;
 
-#[doc(hidden)]
-pub use crate::compat::format_rgrp::*;
-
 /// Size of [`RawRgrpHeader`], in bytes: the bitmap starts there.
 pub const HEADER_BYTES: usize = size_of::<RawRgrpHeader>();
 /// Size of [`RawRindexEntry`], in bytes.

@@ -15,9 +15,6 @@ use super::{U32, U64};
 use crate::error::{CorruptKind, FsError};
 use crate::types::BlockAddr;
 
-#[doc(hidden)]
-pub use crate::compat::format_xattr::*;
-
 /// Size of [`RawXattrHeader`], in bytes: the name starts there.
 pub const HEADER_BYTES: usize = size_of::<RawXattrHeader>();
 /// Longest name without its prefix, in bytes.

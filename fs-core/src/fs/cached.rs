@@ -21,7 +21,6 @@ impl Fs {
     }
 
     /// As [`Fs::resolve`], with the type and the formal number of each inode.
-    #[doc(hidden)]
     pub fn links<'a>(&'a self, dir: InodeNo, names: &'a [&'a [u8]]) -> OpFuture<'a, Vec<Option<crate::dir::Link>>> {
         Box::pin(async move {
             if let Some(shipped) = self.try_shipping(dir, || self.ship_links(dir, names)).await {
@@ -32,20 +31,17 @@ impl Fs {
     }
 
     /// Until the result is dropped, the minimum hold time of the inode's glock treats this node as busy with it.
-    #[doc(hidden)]
     #[must_use]
     pub fn extend_turn(&self, ino: InodeNo) -> impl Send + '_ {
         self.volume.glocks.extend_turn(Name::inode(ino))
     }
 
     /// Announces that a process is about to read and then change the inode, so that the node requests its glock once.
-    #[doc(hidden)]
     pub fn announce_change(&self, ino: InodeNo) {
         self.volume.glocks.announce_change(Name::inode(ino));
     }
 
     /// Announces that a peer has got a file lock of the inode from this node, and so is about to request its glock.
-    #[doc(hidden)]
     pub fn expect_request(&self, ino: InodeNo) -> BoxFuture<'_, ()> {
         Box::pin(async move {
             // A freeze or an unmount writes everything back, and waits for the permit.
@@ -57,7 +53,6 @@ impl Fs {
     }
 
     /// As [`Fs::read`], for another kind of reader.
-    #[doc(hidden)]
     pub fn read_as(&self, ino: InodeNo, offset: u64, len: u32, kind: ReadKind) -> OpFuture<'_, ReadData> {
         self.read_with(ino, offset, len, kind, Atime::Update)
     }
@@ -78,7 +73,6 @@ impl Fs {
     }
 
     /// As [`Fs::read_pages`] for pages that the cache may dirty. It also updates the access time.
-    #[doc(hidden)]
     pub fn access_pages(&self, ino: InodeNo, offset: u64, len: u32) -> OpFuture<'_, ReadData> {
         boxed(move || async move {
             let data = ops::data::fill_pages(&self.volume, ino, offset, len, PageUse::AccessAndChange).await;

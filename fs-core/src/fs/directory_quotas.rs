@@ -14,7 +14,6 @@ use crate::ops::directory_quota::{self, maintenance};
 use crate::quota::{self, Quota, SetQuota};
 use crate::types::InodeNo;
 
-#[doc(hidden)]
 impl Fs {
     /// Creates or changes the quota of `dir`; a limit of zero removes it. Returns when the tree is counted, durably.
     ///

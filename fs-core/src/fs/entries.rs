@@ -49,7 +49,6 @@ impl Fs {
     ///
     /// # Errors
     /// As [`ops::create::create`], except for `Exists`.
-    #[doc(hidden)]
     pub fn create_or_lookup<'a>(
         &'a self,
         parent: InodeNo,

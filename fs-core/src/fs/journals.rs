@@ -5,9 +5,6 @@ use crate::error::FsError;
 use crate::format::log::Writer;
 use crate::ops::journals::{self, When};
 
-#[doc(hidden)]
-pub use crate::compat::fs_journals::*;
-
 /// The journals of a volume.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct JournalOverview {

@@ -12,7 +12,6 @@ const INODES_PER_MIB: usize = 736;
 const UNSHARED_FACTOR: usize = 4;
 const THROTTLE: Duration = Duration::from_millis(1);
 
-#[doc(hidden)]
 impl Fs {
     pub const fn cache_bytes(&self) -> u64 {
         self.volume.options.cache_bytes

@@ -28,7 +28,6 @@ impl Fs {
 
     /// The quotas of users, groups and directories that have a limit, among the first `records_max` records of the
     /// quota file. Usage is as of each peer's last update of that file, and no directory is locked.
-    #[doc(hidden)]
     pub fn recorded_quota_limits(&self, records_max: usize) -> OpFuture<'_, Vec<Quota>> {
         Box::pin(async move { self.checked(quota::recorded_limits(&self.volume, records_max).await).await })
     }

@@ -80,7 +80,6 @@ impl Fs {
     ///
     /// # Errors
     /// As [`Fs::readdirplus`].
-    #[doc(hidden)]
     pub fn readdirplus_or_names<'a>(
         &'a self,
         ino: InodeNo,

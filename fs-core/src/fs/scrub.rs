@@ -11,7 +11,6 @@ impl Fs {
     ///
     /// # Errors
     /// `Interrupted`, and as [`Fs::can_scrub`].
-    #[doc(hidden)]
     pub fn scrub<'a>(&'a self, scrub: &'a Scrub) -> OpFuture<'a, ()> {
         Box::pin(async move {
             self.can_scrub()?;
@@ -21,7 +20,6 @@ impl Fs {
 
     /// # Errors
     /// `Withdrawn`; `Unsupported` without journal replay, where a consistent volume can look corrupt.
-    #[doc(hidden)]
     pub fn can_scrub(&self) -> Result<(), FsError> {
         if self.volume.options.replay == Replay::Never {
             return Err(FsError::Unsupported("a scrub needs journal replay; mount without norecovery and spectator"));

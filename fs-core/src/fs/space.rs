@@ -12,7 +12,6 @@ use crate::watch::changes::Part;
 
 impl Fs {
     /// The statfs counters as this node last knew them. Unlike [`Fs::statfs`], this never waits.
-    #[doc(hidden)]
     pub fn known_statfs(&self) -> Statfs {
         let counts = self.volume.counts();
         let number = |count: i64| u64::try_from(count).unwrap_or(0);
@@ -26,7 +25,6 @@ impl Fs {
     }
 
     /// The label at the time of the mount, or as this node has last set it.
-    #[doc(hidden)]
     pub fn known_label(&self) -> String {
         self.volume.label.lock().clone()
     }

@@ -20,19 +20,16 @@ impl Fs {
     /// The blocks whose last read on this node failed, by address. A block leaves the list when this node reads,
     /// overwrites or frees it. The list has at most
     /// [`UNREADABLE_BLOCKS_MAX`](crate::unreadable::UNREADABLE_BLOCKS_MAX).
-    #[doc(hidden)]
     pub fn unreadable_blocks(&self) -> Vec<UnreadableBlock> {
         self.volume.disk.unreadable.list()
     }
 
     /// The number of failed reads since the mount. It never decreases.
-    #[doc(hidden)]
     pub fn read_errors(&self) -> u64 {
         self.volume.disk.unreadable.total()
     }
 
     /// Empties [`Fs::unreadable_blocks`].
-    #[doc(hidden)]
     pub fn clear_unreadable_blocks(&self) {
         self.volume.disk.unreadable.clear();
     }
@@ -54,7 +51,6 @@ impl Fs {
     }
 
     /// Names the system file of a glock for reports, if it is one that nodes take turns with. It has no path.
-    #[doc(hidden)]
     pub fn system_file_of_lock(&self, name: Name) -> Option<&'static str> {
         let volume = &self.volume;
         let files = [

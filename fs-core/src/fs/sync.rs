@@ -74,7 +74,6 @@ impl Fs {
     ///
     /// # Errors
     /// Device errors, `Withdrawn`.
-    #[doc(hidden)]
     pub fn commit(&self) -> OpFuture<'_, ()> {
         boxed(move || self.volume.journal.sync())
     }
@@ -83,7 +82,6 @@ impl Fs {
     ///
     /// # Errors
     /// Device errors, `Withdrawn`.
-    #[doc(hidden)]
     pub fn write_times_without_peers(&self) -> OpFuture<'_, ()> {
         boxed(move || crate::peers::deferred::write_times_without_peers(&self.volume))
     }

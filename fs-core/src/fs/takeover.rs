@@ -21,7 +21,6 @@ impl Fs {
     }
 
     /// Records that an earlier mount has reached `ino` by `path` from `dir`, for [`Fs::path_of_lock`].
-    #[doc(hidden)]
     pub fn inherit_path(&self, ino: InodeNo, dir: InodeNo, path: &[u8]) {
         self.volume.refs.inherit_path(ino, dir, path);
     }
@@ -35,14 +34,12 @@ impl Fs {
 
     /// Whether this node holds an inode's glock, so that no other node can have an unwritten change of it.
     #[must_use]
-    #[doc(hidden)]
     pub fn holds_glock(&self, ino: InodeNo) -> bool {
         self.volume.glocks.has(Name::inode(ino), Mode::Shared)
     }
 
     /// The next write to `ino` may describe any earlier change of this node, as the index of a log does. Until the next
     /// sync of the node, a demotion or an fsync of the inode begins with such a sync.
-    #[doc(hidden)]
     pub fn mark_shared_memory(&self, ino: InodeNo) {
         self.volume.journal.mark_shared_memory(ino);
     }
@@ -57,7 +54,6 @@ impl Fs {
     ///
     /// # Errors
     /// Device errors, `Withdrawn`.
-    #[doc(hidden)]
     pub async fn drain(&self) -> Result<(), FsError> {
         self.volume.journal.set_draining(true);
         self.sync().await?;
@@ -65,7 +61,6 @@ impl Fs {
     }
 
     /// Returns to the usual limits, if no unmount follows [`Fs::drain`].
-    #[doc(hidden)]
     pub fn end_drain(&self) {
         self.volume.journal.set_draining(false);
     }

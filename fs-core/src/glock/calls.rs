@@ -10,7 +10,6 @@ pub const MESSAGE_BYTES_MAX: usize = 62 << 10;
 
 /// An incarnation of this node and one of a peer. The session ends when either stops being a member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Session {
     /// This node.
     pub own: Writer,
@@ -28,7 +27,6 @@ impl Session {
 
 /// The members of an epoch.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Members {
     /// The number of the epoch.
     pub epoch: u64,
@@ -46,7 +44,6 @@ impl Members {
 
 /// The peer that holds a glock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Holder {
     /// A member that serves calls.
     Server(Session),
@@ -58,7 +55,6 @@ pub enum Holder {
 
 /// The result of a call.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Delivery {
     /// The peer's reply. It is empty if the peer had too many calls to accept this one.
     Reply(Vec<u8>),

@@ -28,11 +28,9 @@
 //! * An exclusive holder excludes all other holders.
 //! * A retained glock has no users and is not in the idle queue.
 
-#[doc(hidden)]
 pub mod calls;
 mod deferred;
 pub(crate) mod delegations;
-pub mod demote;
 mod hold;
 mod pace;
 pub(crate) mod payload;
@@ -66,9 +64,6 @@ pub use peer_access::PageFreezeGuard;
 use queue::GlockState;
 use routes::Routes;
 use service::{DemoteQueue, Grant, Kind, LockService, Mode, Name};
-
-#[doc(hidden)]
-pub use crate::compat::glock::*;
 
 /// The most glocks in the idle queue. Keeping their grants saves a lock request on the next use.
 const IDLE_MAX: usize = 16384;

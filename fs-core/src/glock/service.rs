@@ -17,9 +17,6 @@ use crate::stats::ContentionTable;
 use crate::types::InodeNo;
 pub use crate::types::lock::{Kind, Name};
 
-#[doc(hidden)]
-pub use crate::compat::glock_service::*;
-
 impl Name {
     /// Protects the content of the quota file, for all users and groups. It is separate from that file's inode glock,
     /// so that a corrupt directory entry that leads to the quota file cannot make an operation deadlock with itself.
@@ -117,13 +114,11 @@ pub trait LockService: Send + Sync + 'static {
     }
 
     /// Whether a mount joins the freeze of a peer instead of failing.
-    #[doc(hidden)]
     fn mounts_frozen(&self) -> bool {
         false
     }
 
     /// Whether peers may be about to evict this node. Each change is then committed before it completes.
-    #[doc(hidden)]
     fn is_cut_off(&self) -> bool {
         false
     }
@@ -173,7 +168,6 @@ pub trait LockService: Send + Sync + 'static {
     ///
     /// # Errors
     /// `NotMountable` names the members that run such a version.
-    #[doc(hidden)]
     fn require_directory_quotas(
         &self,
         _is_required: bool,
@@ -182,31 +176,26 @@ pub trait LockService: Send + Sync + 'static {
     }
 
     /// Whether the service knows the glocks of [`Name::as_deferred`].
-    #[doc(hidden)]
     fn has_deferred_mode(&self) -> bool {
         false
     }
 
     /// Whether every node can receive a payload.
-    #[doc(hidden)]
     fn carries_payloads(&self) -> bool {
         false
     }
 
     /// As [`LockService::release`]. The nodes that get the lock directly from this one may receive the payload.
-    #[doc(hidden)]
     fn demote_with_payload(&self, name: Name, keep: Mode, _payload: Option<&[u8]>) {
         self.release(name, keep);
     }
 
     /// The payload of the grant that [`LockService::acquire`] has just returned.
-    #[doc(hidden)]
     fn take_payload(&self, _name: Name) -> Option<Arc<[u8]>> {
         None
     }
 
     /// The channel for shipped operations, if the service has one.
-    #[doc(hidden)]
     fn calls(&self) -> Option<&dyn super::calls::CallChannel> {
         None
     }
@@ -218,30 +207,24 @@ pub trait LockService: Send + Sync + 'static {
     }
 
     // Released names. The methods above call these by default, so that an older implementation still works.
-    #[doc(hidden)]
     fn is_in_force(&self) -> bool {
         true
     }
 
-    #[doc(hidden)]
     fn in_force(&self) -> Pin<Box<dyn Future<Output = Result<(), FsError>> + Send + '_>> {
         Box::pin(std::future::ready(Ok(())))
     }
 
-    #[doc(hidden)]
     fn lend(&self, _name: Name, _range_bytes: Range<u64>) {}
 
-    #[doc(hidden)]
     fn is_lent(&self, _name: Name) -> bool {
         false
     }
 
-    #[doc(hidden)]
     fn recall(&self, _name: Name, _keep: Mode) -> Box<dyn CacheInvalidation + '_> {
         Box::new(NoInvalidation)
     }
 
-    #[doc(hidden)]
     fn room(&self) -> Done<'_> {
         Box::pin(std::future::ready(()))
     }

@@ -8,9 +8,6 @@ use crate::inode::{content, map};
 use crate::stage::Stage;
 use crate::types::BlockAddr;
 
-#[doc(hidden)]
-pub use crate::compat::inode_allocate::*;
-
 /// Blocks that one transaction allocates at most.
 pub const ALLOCATE_BLOCKS_MAX: u64 = 1024;
 /// The most pointer arrays that one step examines before other users of the inode can run.

@@ -11,6 +11,3 @@ pub mod punch;
 pub mod refs;
 pub(crate) mod tree;
 pub mod truncate;
-
-#[doc(hidden)]
-pub use crate::compat::inode::*;

@@ -14,9 +14,6 @@ use super::freeing::Freeing;
 use crate::types::InodeNo;
 use crate::types::fast::{HashMap, make_room, shrink};
 
-#[doc(hidden)]
-pub use crate::compat::inode_refs::*;
-
 /// Limits the walk to the root. Renames on other nodes can leave a cycle in the recorded entries.
 const PATH_DEPTH_MAX: usize = 64;
 

@@ -8,12 +8,10 @@ use crate::types::InodeNo;
 
 /// The changes of an inode that the end of the process would lose.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Unsynced {
     /// The last transaction with such a change; 0 if there is none.
     pub transaction: u64,
     /// The same, for changes of more than timestamps.
-    #[doc(hidden)]
     pub content: u64,
     /// The inode has dirty data, or is shared memory that may refer to unwritten changes, or the node has withdrawn and
     /// the answer is unknown.
@@ -21,10 +19,8 @@ pub struct Unsynced {
     /// The last transaction that is committed.
     pub durable: u64,
     /// The number of the last sync of the whole node that has begun.
-    #[doc(hidden)]
     pub syncs_begun: u64,
     /// The highest number of one that has succeeded. It has written all changes that precede its beginning.
-    #[doc(hidden)]
     pub syncs_done: u64,
 }
 

@@ -21,9 +21,6 @@ use crate::stage::Stage;
 use crate::types::InodeNo;
 use crate::volume::Volume;
 
-#[doc(hidden)]
-pub use crate::compat::mount_counts::*;
-
 /// How long a query of the free space waits for the glock of the statfs file.
 const REFRESH_TIMEOUT: Duration = Duration::from_secs(1);
 

@@ -20,9 +20,6 @@ use crate::journal::owner::Owners;
 use crate::journal::recover::{Log, Recovery, Replayed};
 use crate::types::{BlockAddr, Timestamp};
 
-#[doc(hidden)]
-pub use crate::compat::mount_dead::*;
-
 /// The journals of a volume.
 pub struct Journals {
     disk: Disk,
@@ -50,7 +47,6 @@ impl DirtyJournal<'_> {
     }
 
     /// Keeps what has been read, for [`Journals::inspect_again`].
-    #[doc(hidden)]
     #[must_use]
     pub fn into_scan(self) -> JournalScan {
         JournalScan { jid: self.map.jid(), log: self.log }
@@ -58,7 +54,6 @@ impl DirtyJournal<'_> {
 }
 
 /// The log that an inspection has read.
-#[doc(hidden)]
 pub struct JournalScan {
     jid: u32,
     log: Log,
@@ -97,7 +92,6 @@ impl Journals {
     ///
     /// # Errors
     /// As [`Journals::inspect`].
-    #[doc(hidden)]
     pub async fn inspect_again(
         &self,
         writer: Writer,

@@ -19,9 +19,6 @@ use crate::stage::Stage;
 use crate::types::{Allocation, Caller, InodeNo};
 use crate::volume::{Volume, touch};
 
-#[doc(hidden)]
-pub use crate::compat::ops_allocate::*;
-
 /// The most extents that one step allocates. Zeroing each takes a request to the disk, while other users of the file
 /// wait, and so does a listing of its directory.
 const NEW_EXTENTS_MAX: usize = 16;

@@ -15,9 +15,6 @@ use crate::stage::Stage;
 use crate::types::{Caller, InodeNo};
 use crate::volume::{Volume, touch};
 
-#[doc(hidden)]
-pub use crate::compat::ops_copy::*;
-
 /// The most bytes that one call copies, not counting holes. It then returns a short count, as any call may, so that
 /// other users of the two files do not wait long.
 const COPY_BYTES_MAX: u64 = 16 << 20;

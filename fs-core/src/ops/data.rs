@@ -19,9 +19,6 @@ use crate::types::read_data::ReadData;
 use crate::types::{Caller, FileKind, InodeNo, SeekTarget, WriteFlags};
 use crate::volume::{Volume, touch};
 
-#[doc(hidden)]
-pub use crate::compat::ops_data::*;
-
 /// The age, in seconds, at which `relatime` always updates an access time.
 const RELATIME_MAX_SECONDS: i64 = 24 * 60 * 60;
 
@@ -40,9 +37,7 @@ pub async fn read(volume: &Volume, ino: InodeNo, offset: u64, len: u32) -> Resul
 }
 
 /// The kind of cache between a read and the program.
-#[doc(hidden)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum ReadKind {
     /// No cache, so the filesystem reads ahead.
     Uncached,

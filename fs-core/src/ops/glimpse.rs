@@ -21,9 +21,6 @@ use crate::glock::service::{Kind, Mode, Name};
 use crate::types::{Attr, FileKind, InodeNo, Timestamp};
 use crate::volume::Volume;
 
-#[doc(hidden)]
-pub use crate::compat::ops_glimpse::*;
-
 /// The attributes of an inode, from a glimpse or read under its glock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct InodeStat {

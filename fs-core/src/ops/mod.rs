@@ -10,7 +10,7 @@ pub mod copy;
 pub mod create;
 pub mod data;
 mod deferred;
-pub(crate) mod device_size;
+pub mod device_size;
 pub(crate) mod directory_quota;
 pub mod flags;
 pub(crate) mod free_status;
@@ -28,6 +28,3 @@ pub mod statahead;
 pub mod trim;
 pub mod unlink;
 pub mod xattrs;
-
-#[doc(hidden)]
-pub use crate::compat::ops::*;

@@ -23,9 +23,6 @@ use crate::stage::Stage;
 use crate::types::{Caller, FileKind, InodeNo, Ownership, RenameMode};
 use crate::volume::{Volume, one_link_less, one_more_link, touch};
 
-#[doc(hidden)]
-pub use crate::compat::ops_rename::*;
-
 /// How long a rename without the rename glock waits for its second directory. It outlasts the turns of four peers.
 const SECOND_PARENT_WAIT_MAX: Duration = Duration::from_secs(1);
 

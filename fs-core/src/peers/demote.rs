@@ -33,7 +33,7 @@ const CREATE_PREFETCH_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// Serves the demote queue until `stop` is ready, and then completes the work in progress. It must be polled for as
 /// long as the volume is mounted, because peers wait for it.
-pub async fn serve(volume: &Volume, stop: impl Future<Output = ()>) {
+pub(crate) async fn serve(volume: &Volume, stop: impl Future<Output = ()>) {
     let mut stop = pin!(stop);
     let iopen_permits = tokio::sync::Semaphore::new(BACKGROUND_DEMOTIONS_MAX);
     let mut in_progress = FuturesUnordered::<BoxFuture<'_, ()>>::new();

@@ -41,7 +41,6 @@ mod record;
 pub(crate) mod reservation;
 pub(crate) mod state;
 
-#[doc(hidden)]
 pub use certificate::request_recount;
 pub use record::{Quota, QuotaRecord};
 pub use state::Quotas;
@@ -51,9 +50,6 @@ use crate::glock::service::{Mode as LockMode, Name};
 use crate::stage::Stage;
 pub use crate::types::quota::{QuotaId, QuotaKind, QuotaMode};
 use crate::volume::Volume;
-
-#[doc(hidden)]
-pub use crate::compat::quota::*;
 
 /// The values that [`set`] changes: each field that is `Some`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]

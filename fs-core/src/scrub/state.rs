@@ -14,7 +14,6 @@ const BURST: Duration = Duration::from_millis(100);
 
 /// A corrupt or unreadable block.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct ScrubFinding {
     /// Its address.
     pub block: BlockAddr,
@@ -28,7 +27,6 @@ pub struct ScrubFinding {
 
 /// The work that a scrub has done.
 #[derive(Debug, Clone, Default)]
-#[non_exhaustive]
 pub struct ScrubProgress {
     /// Resource groups that are complete.
     pub groups: u64,

@@ -29,7 +29,6 @@ const DEMOTE_COST_SECONDS: f64 = 0.001;
 
 /// The cluster lock traffic of a node.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct LockTotals {
     /// Blocking requests to the lock manager that have ended.
     pub requests: u64,
@@ -51,7 +50,6 @@ pub struct LockTotals {
 
 /// One glock, as this node sees it.
 #[derive(Debug, Clone, PartialEq)]
-#[non_exhaustive]
 pub struct ContendedLock {
     /// The glock.
     pub name: Name,

@@ -21,7 +21,6 @@ pub struct Io {
 
 /// All I/O of a node, except heartbeats and journal recovery.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct IoTotals {
     /// File data that reads have returned.
     pub file_read_bytes: u64,

@@ -30,7 +30,6 @@ impl Stopwatch {
 
 /// The counters of a node since its mount.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
-#[non_exhaustive]
 pub struct Stats {
     /// Time since the mount began.
     pub uptime: Duration,

@@ -12,7 +12,6 @@ use crate::types::lock::{Kind, Name};
 
 /// The counters of a peer since its mount, and the glocks that it waits for most.
 #[derive(Debug, Clone, PartialEq)]
-#[non_exhaustive]
 pub struct PeerStats {
     /// See [`super::IoTotals`].
     pub file_read_bytes: u64,

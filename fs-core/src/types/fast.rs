@@ -15,7 +15,6 @@ pub fn boxed<F: Future>(make: impl FnOnce() -> F) -> Pin<Box<F>> {
 }
 
 /// Frees most of a large map that has become mostly empty. To be called after a removal.
-#[doc(hidden)]
 pub fn shrink<K: Eq + std::hash::Hash, V>(map: &mut HashMap<K, V>) {
     if map.capacity() > 8 * map.len().max(1024) {
         map.shrink_to(2 * map.len());
@@ -25,7 +24,6 @@ pub fn shrink<K: Eq + std::hash::Hash, V>(map: &mut HashMap<K, V>) {
 /// Keeps a large map from doubling while its length is steady. To be called before an insertion.
 ///
 /// Removals leave tombstones, which use up the capacity. The standard map then doubles unless it is half empty.
-#[doc(hidden)]
 pub fn make_room<K: Eq + std::hash::Hash, V>(map: &mut HashMap<K, V>) -> &mut HashMap<K, V> {
     if map.len() == map.capacity() && map.len() > 1024 {
         let entries: Vec<_> = map.drain().collect();

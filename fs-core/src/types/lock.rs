@@ -70,7 +70,6 @@ impl Name {
     }
 
     /// The inode, if this is its lock in deferred mode.
-    #[doc(hidden)]
     #[must_use]
     pub const fn as_deferred(self) -> Option<InodeNo> {
         if matches!(self.kind, Kind::NonDisk) && self.number & DEFERRED != 0 {
@@ -81,7 +80,6 @@ impl Name {
     }
 
     /// The glock whose cluster lock this one uses.
-    #[doc(hidden)]
     #[must_use]
     pub const fn resource(self) -> Self {
         match self.as_deferred() {
@@ -91,7 +89,6 @@ impl Name {
     }
 
     /// The glock under which waits for this one are reported: that of the inode, for its further glocks.
-    #[doc(hidden)]
     #[must_use]
     pub const fn subject(self) -> Self {
         match (self.kind, self.number) {

@@ -3,7 +3,6 @@
 pub mod addr;
 pub mod attr;
 pub mod block;
-#[doc(hidden)]
 pub mod fast;
 pub mod lock;
 pub(crate) mod options;

@@ -1,13 +1,8 @@
 //! The quota mode of a mount, and the subject of a quota.
 
-#[doc(hidden)]
-pub use crate::compat::types_quota::*;
-
 /// The group whose record holds the header of directory quotas.
-#[doc(hidden)]
 pub const DIRECTORY_HEADER_ID: u32 = 0xfd1a_0000;
 /// The groups whose records serve as the accounts of directory quotas.
-#[doc(hidden)]
 pub const DIRECTORY_IDS: std::ops::Range<u32> = DIRECTORY_HEADER_ID + 1..DIRECTORY_HEADER_ID + 0x1_0000;
 
 /// The quota mode of a mount.
@@ -70,7 +65,6 @@ impl QuotaId {
     }
 
     /// Whether this ID is reserved for directory quotas.
-    #[doc(hidden)]
     #[must_use]
     pub const fn is_directory(self) -> bool {
         matches!(self.kind, QuotaKind::Group) && DIRECTORY_HEADER_ID <= self.id && self.id < DIRECTORY_IDS.end

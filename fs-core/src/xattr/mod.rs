@@ -24,9 +24,6 @@ pub mod free;
 #[cfg(test)]
 mod tests;
 
-#[doc(hidden)]
-pub use crate::compat::xattr::*;
-
 /// The name of an extended attribute.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct XattrName<'a> {

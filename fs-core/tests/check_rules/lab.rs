@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use fs_core::addr::{BlockAddr, InodeNo};
 use fs_core::format::block_size::BlockSize;
 use fs_core::format::dirent;
 use fs_core::format::rgrp::{BlockState, RawRindexEntry, RgrpLocation};
 use fs_core::fs::Fs;
+use fs_core::types::addr::{BlockAddr, InodeNo};
 use zerocopy::FromBytes;
 
 use crate::common::damage::{get, put};

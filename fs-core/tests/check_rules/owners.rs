@@ -3,10 +3,10 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use fs_core::addr::{BlockAddr, InodeNo};
 use fs_core::check::report::{Role, Watch};
 use fs_core::check::rule::Finding;
 use fs_core::check::{Options, check, paths};
+use fs_core::types::addr::{BlockAddr, InodeNo};
 use parking_lot::Mutex;
 
 use super::lab::{Lab, PAYLOAD};

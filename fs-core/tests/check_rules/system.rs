@@ -1,7 +1,7 @@
 //! Corruptions of system files and journals.
 
-use fs_core::attr::Timestamp;
 use fs_core::format::log::{self, NewHeader, StatfsDelta, Writer, flags};
+use fs_core::types::attr::Timestamp;
 
 use super::Case;
 use super::lab::{Lab, PAYLOAD};

@@ -4,14 +4,14 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use fs_core::addr::{BlockAddr, InodeNo};
-use fs_core::attr::{SetAttr, SetXattr};
 use fs_core::error::FsError;
 use fs_core::format::block_size::BlockSize;
 use fs_core::format::log::{self, NewHeader, RawLogHeader, StatfsDelta, Writer};
 use fs_core::format::meta::{self, BlockKind};
 use fs_core::format::superblock::Superblock;
 use fs_core::fs::Fs;
+use fs_core::types::addr::{BlockAddr, InodeNo};
+use fs_core::types::attr::{SetAttr, SetXattr};
 use zerocopy::FromBytes;
 
 use super::{ACCESS, DEFAULT, ForkDisk, Maker, ROOT, Rng, mount, new_volume, pattern, write_all};
@@ -333,7 +333,7 @@ pub(crate) fn seal(addr: u64, block: &mut [u8]) {
             tail: raw.tail.get(),
             blkno: raw.blkno.get(),
             addr: raw.addr.get(),
-            time: fs_core::attr::Timestamp { sec: raw.sec.get(), nsec: raw.nsec.get() },
+            time: fs_core::types::attr::Timestamp { sec: raw.sec.get(), nsec: raw.nsec.get() },
             jinode: raw.jinode.get(),
             statfs_addr: raw.statfs_addr.get(),
             quota_addr: raw.quota_addr.get(),

@@ -2,11 +2,11 @@
 
 use std::sync::Arc;
 
-use fs_core::addr::InodeNo;
-use fs_core::attr::Capabilities;
 use fs_core::error::FsError;
 use fs_core::fs::{Fs, MountOptions};
 use fs_core::quota::{self, QuotaId, SetQuota};
+use fs_core::types::addr::InodeNo;
+use fs_core::types::attr::Capabilities;
 use parking_lot::Mutex;
 use posix_model::errno::{EDQUOT, ENOSPC, EOPNOTSUPP};
 use posix_model::flags::Flags;
@@ -18,9 +18,8 @@ use test_kit::Rng;
 use super::clock::Clock;
 use super::disk::{Disk, Image, Log};
 use super::history::History;
-use super::oracle;
 use super::run::{ROOT, Runner, outcomes_match};
-use super::volume;
+use super::{oracle, volume};
 
 /// Permissions of the directories that workers work in.
 pub(crate) const WORKER_MODE: u32 = 0o755;

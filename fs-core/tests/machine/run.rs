@@ -3,14 +3,14 @@
 
 use std::sync::Arc;
 
-use fs_core::addr::InodeNo;
-use fs_core::attr::{
-    Allocation, Attr, Caller, Capabilities, FileKind, InodeFlags, NewTime, OpenFlags, RenameMode, SetAttr, SetXattr,
-    Setgid, Timestamp, WriteFlags, XattrMode,
-};
 use fs_core::error::FsError;
 use fs_core::fs::Fs;
 use fs_core::ops::copy;
+use fs_core::types::addr::InodeNo;
+use fs_core::types::attr::{
+    Allocation, Attr, Caller, Capabilities, FileKind, InodeFlags, NewTime, OpenFlags, RenameMode, SetAttr, SetXattr,
+    Setgid, Timestamp, WriteFlags, XattrMode,
+};
 use posix_model::acl::Acl;
 use posix_model::errno::{EBADF, EEXIST, EINVAL, EIO, EISDIR, ENOENT, ENOTDIR, EOPNOTSUPP, Errno};
 use posix_model::flags::Flags;

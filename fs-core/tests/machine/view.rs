@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use fs_core::addr::InodeNo;
 use fs_core::error::FsError;
 use fs_core::fs::Fs;
+use fs_core::types::addr::InodeNo;
 use posix_model::acl::Acl;
 use posix_model::flags::Flags;
 use posix_model::op::{Kind, Stat};

@@ -1,11 +1,11 @@
 //! Formats small volumes for the simulation, and runs `fsck.gfs2` on them.
 
 use block::device::{BlockDevice, Durability, IoBuf};
-use fs_core::addr::BlockAddr;
-use fs_core::attr::Timestamp;
 use fs_core::format::block_size::BlockSize;
 use fs_core::format::log::{self, NewHeader, StatfsDelta, Writer, flags};
 use fs_core::format::meta::{self, BlockKind};
+use fs_core::types::addr::BlockAddr;
+use fs_core::types::attr::Timestamp;
 
 use super::disk::{Disk, Image};
 

@@ -3,11 +3,11 @@
 
 use std::sync::Arc;
 
-use fs_core::addr::InodeNo;
-use fs_core::attr::{Caller, SetAttr, SetXattr, Setgid};
 use fs_core::error::FsError;
 use fs_core::format::block_size::BlockSize;
 use fs_core::fs::{Fs, MountOptions};
+use fs_core::types::addr::InodeNo;
+use fs_core::types::attr::{Caller, SetAttr, SetXattr, Setgid};
 
 use crate::common::{ACCESS, DEFAULT, Maker, ROOT, TickingEnv, assert_fsck_clean, mount, names, new_volume, run};
 

@@ -5,12 +5,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use block::device::{BlockDevice, IoBuf};
-use fs_core::addr::InodeNo;
-use fs_core::attr::{Allocation, Caller, SeekTarget, SetAttr, WriteFlags};
 use fs_core::error::FsError;
 use fs_core::format::block_size::BlockSize;
 use fs_core::fs::Fs;
 use fs_core::ops::copy::FilePosition;
+use fs_core::types::addr::InodeNo;
+use fs_core::types::attr::{Allocation, Caller, SeekTarget, SetAttr, WriteFlags};
 
 use crate::common::{ForkDisk, Maker, ROOT, Rng, close, mount, new_volume, pattern, read_whole, run, write_all};
 

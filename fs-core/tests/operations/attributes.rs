@@ -8,11 +8,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use block::device::{BlockDevice, Durability, Geometry, IoBuf, IoFuture};
-use fs_core::addr::InodeNo;
-use fs_core::attr::{SetXattr, XattrMode};
 use fs_core::error::FsError;
 use fs_core::format::block_size::BlockSize;
 use fs_core::fs::Fs;
+use fs_core::types::addr::InodeNo;
+use fs_core::types::attr::{SetXattr, XattrMode};
 use parking_lot::Mutex;
 
 use crate::common::{

@@ -3,10 +3,10 @@
 
 use std::sync::Arc;
 
-use fs_core::addr::InodeNo;
-use fs_core::attr::{Allocation, SetAttr, WriteFlags};
 use fs_core::format::block_size::BlockSize;
 use fs_core::fs::Fs;
+use fs_core::types::addr::InodeNo;
+use fs_core::types::attr::{Allocation, SetAttr, WriteFlags};
 use test_kit::disk::VolatileDisk;
 
 use crate::common::{ForkDisk, Maker, ROOT, close, mount, new_volume, read_whole, run, write_all};

@@ -5,9 +5,9 @@ use std::process::Command;
 use std::sync::Arc;
 
 use block::device::BlockDevice;
-use fs_core::attr::Timestamp;
 use fs_core::check::Options;
 use fs_core::format::block_size::BlockSize;
+use fs_core::types::attr::Timestamp;
 
 use crate::common::{ForkDisk, Rng, checker, fixture, mount, run};
 

@@ -3,12 +3,12 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use fs_core::addr::InodeNo;
-use fs_core::attr::{Caller, SetAttr};
 use fs_core::error::FsError;
 use fs_core::format::block_size::BlockSize;
 use fs_core::fs::Fs;
 use fs_core::ops::copy::FilePosition;
+use fs_core::types::addr::InodeNo;
+use fs_core::types::attr::{Caller, SetAttr};
 
 use crate::common::{Maker, ROOT, Rng, close, mount, new_volume, pattern, read_whole, run, write_all};
 

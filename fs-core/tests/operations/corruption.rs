@@ -7,14 +7,14 @@ use std::sync::atomic::{AtomicU8, Ordering};
 use std::time::Duration;
 
 use block::device::{BlockDevice, Durability, Geometry, IoBuf, IoFuture};
-use fs_core::addr::{BlockAddr, InodeNo};
-use fs_core::attr::{RenameMode, Timestamp, WriteFlags};
 use fs_core::error::{CorruptKind, FsError};
 use fs_core::format::block_size::BlockSize;
 use fs_core::format::log::{self, NewHeader, RawLogHeader, StatfsDelta, Writer};
 use fs_core::format::marker;
 use fs_core::format::meta::{self, BlockKind};
 use fs_core::fs::{Fs, MountOptions};
+use fs_core::types::addr::{BlockAddr, InodeNo};
+use fs_core::types::attr::{RenameMode, Timestamp, WriteFlags};
 use test_kit::disk::YieldingDisk;
 use zerocopy::FromBytes;
 

@@ -4,11 +4,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use block::device::{BlockDevice, Durability, Geometry, IoBuf, IoFuture};
-use fs_core::attr::{Capabilities, InodeFlags, WriteFlags};
 use fs_core::format::block_size::BlockSize;
 use fs_core::fs::{Fs, MountOptions};
 use fs_core::glock::service::{Mode, Name};
 use fs_core::types::InodeNo;
+use fs_core::types::attr::{Capabilities, InodeFlags, WriteFlags};
 use parking_lot::Mutex;
 
 use super::peers::Peers;

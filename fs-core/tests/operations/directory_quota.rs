@@ -4,13 +4,13 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use fs_core::addr::InodeNo;
-use fs_core::attr::{Allocation, Attr, FileKind, RenameMode, SetAttr, WriteFlags};
 use fs_core::check::rule::Rule;
 use fs_core::error::FsError;
 use fs_core::format::block_size::BlockSize;
 use fs_core::fs::{Fs, MountOptions};
 use fs_core::quota::{QuotaId, QuotaMode, SetQuota, request_recount};
+use fs_core::types::addr::InodeNo;
+use fs_core::types::attr::{Allocation, Attr, FileKind, RenameMode, SetAttr, WriteFlags};
 
 use crate::common::checker::{errors_with_quotas, findings};
 use crate::common::{ForkDisk, Maker, ROOT, Rng, TickingEnv, assert_fsck_clean, new_volume, run};
@@ -52,7 +52,7 @@ async fn du(fs: &Fs, top: InodeNo) -> BTreeMap<InodeNo, u64> {
     while let Some(attr) = stack.pop() {
         found.insert(attr.ino, attr.sectors * 512 / u64::from(attr.block_size_bytes));
         if attr.kind == FileKind::Directory {
-            let mut push = |entry: &fs_core::attr::DirEntry, attr: &Attr| {
+            let mut push = |entry: &fs_core::types::attr::DirEntry, attr: &Attr| {
                 stack.extend((!entry.is_special()).then_some(*attr));
                 true
             };

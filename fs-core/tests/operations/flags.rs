@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use fs_core::attr::{Capabilities, InodeFlags, RenameMode};
 use fs_core::error::FsError;
 use fs_core::format::block_size::BlockSize;
+use fs_core::types::attr::{Capabilities, InodeFlags, RenameMode};
 
 use crate::common::{Maker, ROOT, mount, new_volume, run};
 

@@ -4,9 +4,9 @@ use std::sync::Arc;
 
 use block::device::Operation;
 use block::faulty::FaultyDevice;
-use fs_core::attr::WriteFlags;
 use fs_core::error::FsError;
 use fs_core::format::block_size::BlockSize;
+use fs_core::types::attr::WriteFlags;
 use test_kit::disk::VolatileDisk;
 
 use crate::common::{

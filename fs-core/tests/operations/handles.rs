@@ -3,11 +3,11 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use fs_core::addr::InodeNo;
-use fs_core::attr::{Attr, FileKind};
 use fs_core::error::FsError;
 use fs_core::format::block_size::BlockSize;
 use fs_core::fs::Fs;
+use fs_core::types::addr::InodeNo;
+use fs_core::types::attr::{Attr, FileKind};
 
 use crate::common::{ForkDisk, Maker, ROOT, mount, new_volume, read_whole, run, write_all};
 

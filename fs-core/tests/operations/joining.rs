@@ -3,7 +3,6 @@
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
-use fs_core::attr::{Caller, Timestamp};
 use fs_core::format::block_size::BlockSize;
 use fs_core::format::log::Writer;
 use fs_core::fs::{Fs, MountOptions};
@@ -12,6 +11,7 @@ use fs_core::mount::dead::Journals;
 use fs_core::mount::{self, counts};
 use fs_core::ops::journals::{self, When};
 use fs_core::quota::{self, QuotaId};
+use fs_core::types::attr::{Caller, Timestamp};
 use fs_core::volume::Volume;
 use parking_lot::Mutex;
 

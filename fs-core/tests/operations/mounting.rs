@@ -4,12 +4,12 @@
 use std::sync::Arc;
 
 use block::device::BlockDevice;
-use fs_core::addr::InodeNo;
-use fs_core::attr::{Allocation, Caller, RenameMode, SetAttr, SetXattr};
 use fs_core::error::FsError;
 use fs_core::format::block_size::BlockSize;
 use fs_core::fs::{Fs, MountOptions, NewOwner, OpFuture, Replay, Synchronous};
 use fs_core::quota::QuotaMode;
+use fs_core::types::addr::InodeNo;
+use fs_core::types::attr::{Allocation, Caller, RenameMode, SetAttr, SetXattr};
 use test_kit::disk::VolatileDisk;
 
 use crate::common::{
@@ -44,7 +44,7 @@ fn with_suiddir_new_inodes_inherit_the_owner_of_a_setuid_directory() {
             }
         };
         let shared = dir("shared", 0o4777, 2000).await;
-        let of = |attr: fs_core::attr::Attr| (attr.uid, attr.gid, attr.permissions);
+        let of = |attr: fs_core::types::attr::Attr| (attr.uid, attr.gid, attr.permissions);
         let file = |dir: InodeNo, name: &'static str, mode: u32, caller: Caller| {
             let fs = Arc::clone(&fs);
             async move { of(fs.mknod(dir, name.as_bytes(), 0o100_000 | mode, (0, 0), caller).await.unwrap()) }
@@ -112,8 +112,11 @@ async fn state(device: Arc<dyn BlockDevice>) -> Vec<String> {
     entries.sort();
     for (name, ino) in entries.into_iter().filter(|(name, _)| !name.starts_with('.')) {
         let attr = fs.getattr(ino).await.unwrap();
-        let content =
-            if attr.kind == fs_core::attr::FileKind::Regular { read_whole(&fs, ino).await.unwrap() } else { vec![] };
+        let content = if attr.kind == fs_core::types::attr::FileKind::Regular {
+            read_whole(&fs, ino).await.unwrap()
+        } else {
+            vec![]
+        };
         let xattr = fs.getxattr(ino, b"user.a").await.is_ok();
         found.push(format!("{name} {:o} {} {} {xattr}", attr.permissions, attr.nlink, content.len()));
     }

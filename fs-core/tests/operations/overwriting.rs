@@ -4,10 +4,10 @@ use std::pin::pin;
 use std::sync::Arc;
 
 use block::device::{BlockDevice, Durability, Geometry, IoBuf, IoFuture};
-use fs_core::addr::InodeNo;
-use fs_core::attr::{Caller, SeekTarget, SetAttr, SetXattr, WriteFlags};
 use fs_core::format::block_size::BlockSize;
 use fs_core::fs::{Fs, OpFuture};
+use fs_core::types::addr::InodeNo;
+use fs_core::types::attr::{Caller, SeekTarget, SetAttr, SetXattr, WriteFlags};
 use futures_util::future::{join_all, join4, maybe_done};
 use futures_util::{FutureExt, poll};
 use test_kit::disk::VolatileDisk;

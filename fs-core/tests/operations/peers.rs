@@ -6,13 +6,13 @@ use std::pin::pin;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use fs_core::attr::{Capabilities, RenameMode, WriteFlags};
 use fs_core::format::block_size::BlockSize;
 use fs_core::format::log::Writer;
 use fs_core::fs::{Fs, MountOptions};
 use fs_core::glock::service::{AcquireFuture, DemoteQueue, Done, Grant, JournalWriters, Kind, LockService, Mode, Name};
 use fs_core::interrupt;
 use fs_core::quota::{QuotaId, QuotaMode, SetQuota};
+use fs_core::types::attr::{Capabilities, RenameMode, WriteFlags};
 use futures_util::future::{Either, select};
 use parking_lot::Mutex;
 use tokio::sync::watch;

@@ -5,13 +5,13 @@
 
 use std::sync::Arc;
 
-use fs_core::addr::InodeNo;
-use fs_core::attr::{Caller, RenameMode, SetAttr, SetXattr, WriteFlags};
 use fs_core::error::{CorruptKind, FsError};
 use fs_core::format::block_size::BlockSize;
 use fs_core::format::meta;
 use fs_core::fs::{Fs, MountOptions};
 use fs_core::quota::{Quota, QuotaId, QuotaKind, QuotaMode, SetQuota};
+use fs_core::types::addr::InodeNo;
+use fs_core::types::attr::{Caller, RenameMode, SetAttr, SetXattr, WriteFlags};
 
 use crate::common::checker::errors_with_quotas;
 use crate::common::{

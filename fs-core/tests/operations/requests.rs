@@ -2,11 +2,11 @@
 
 use std::sync::Arc;
 
-use fs_core::addr::InodeNo;
-use fs_core::attr::{Attr, DirEntry, SetAttr, SetXattr, WriteFlags};
 use fs_core::fs::{Fs, MountOptions};
 use fs_core::glock::service::Name;
 use fs_core::ops::data::ReadKind;
+use fs_core::types::addr::InodeNo;
+use fs_core::types::attr::{Attr, DirEntry, SetAttr, SetXattr, WriteFlags};
 use futures_util::StreamExt;
 use test_kit::disk::YieldingDisk;
 

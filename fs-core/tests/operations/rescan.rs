@@ -6,12 +6,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use fs_core::addr::InodeNo;
-use fs_core::attr::{Attr, DirEntry, SetAttr};
 use fs_core::format::block_size::BlockSize;
 use fs_core::format::log::Writer;
 use fs_core::fs::{Fs, MountOptions};
 use fs_core::glock::service::{AcquireFuture, DemoteQueue, Grant, JournalWriters, Kind, LockService, Mode, Name};
+use fs_core::types::addr::InodeNo;
+use fs_core::types::attr::{Attr, DirEntry, SetAttr};
 use parking_lot::Mutex;
 
 use crate::common::{ForkDisk, ROOT, Step, TickingEnv, mount, new_volume_of};

@@ -6,13 +6,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use fs_core::attr::{Allocation, SetAttr};
 use fs_core::error::FsError;
 use fs_core::fs::{Fs, MountOptions};
 use fs_core::glock::Glocks;
 use fs_core::glock::service::{AcquireFuture, DemoteQueue, Grant, JournalWriters, Kind, LockService, Mode, Name};
 use fs_core::ops::handle::Orphan;
 use fs_core::quota::QuotaMode;
+use fs_core::types::attr::{Allocation, SetAttr};
 use futures_util::future::BoxFuture;
 use futures_util::poll;
 

@@ -4,10 +4,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use fs_core::addr::InodeNo;
-use fs_core::attr::{Allocation, SetAttr, WriteFlags};
 use fs_core::format::block_size::BlockSize;
 use fs_core::fs::{Fs, MountOptions};
+use fs_core::types::addr::InodeNo;
+use fs_core::types::attr::{Allocation, SetAttr, WriteFlags};
 use futures_util::StreamExt;
 use test_kit::disk::YieldingDisk;
 

@@ -6,11 +6,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use block::device::Operation;
 use block::faulty::FaultyDevice;
-use fs_core::addr::InodeNo;
-use fs_core::attr::{Capabilities, WriteFlags};
 use fs_core::error::FsError;
 use fs_core::format::block_size::BlockSize;
 use fs_core::fs::{Fs, MountOptions};
+use fs_core::types::addr::InodeNo;
+use fs_core::types::attr::{Capabilities, WriteFlags};
 
 use crate::common::{ForkDisk, Maker, ROOT, TickingEnv, close, new_volume, pattern, read_whole, run, write_all};
 

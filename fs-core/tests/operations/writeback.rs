@@ -3,10 +3,10 @@
 
 use std::sync::Arc;
 
-use fs_core::addr::InodeNo;
-use fs_core::attr::SetAttr;
 use fs_core::format::block_size::BlockSize;
 use fs_core::fs::{DataOrder, Fs, MountOptions};
+use fs_core::types::addr::InodeNo;
+use fs_core::types::attr::SetAttr;
 use test_kit::disk::VolatileDisk;
 
 use crate::common::{

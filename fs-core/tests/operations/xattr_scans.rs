@@ -4,13 +4,13 @@
 use std::mem::offset_of;
 use std::sync::Arc;
 
-use fs_core::addr::{BlockAddr, InodeNo};
-use fs_core::attr::{DirEntry, SetAttr, SetXattr};
 use fs_core::error::FsError;
 use fs_core::format::block_size::BlockSize;
 use fs_core::format::dinode::{Dinode, RawDinode};
 use fs_core::fs::Fs;
 use fs_core::glock::service::Name;
+use fs_core::types::addr::{BlockAddr, InodeNo};
+use fs_core::types::attr::{DirEntry, SetAttr, SetXattr};
 
 use super::acls::acl;
 use super::corruption::corrupt;

@@ -17,12 +17,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use block::device::{BlockDevice, Durability, IoBuf};
-use fs_core::addr::{BlockAddr, InodeNo};
 use fs_core::check::report::Report;
 use fs_core::format::block_size::BlockSize;
 use fs_core::format::meta::{self, BlockKind};
 use fs_core::format::repair_state::{self, RepairState};
 use fs_core::format::superblock::{self, RawSuperblock, Superblock};
+use fs_core::types::addr::{BlockAddr, InodeNo};
 use pollster::block_on;
 use zerocopy::FromBytes;
 
@@ -74,7 +74,6 @@ impl Plan {
     ///
     /// # Errors
     /// Failures of the device or the temporary file.
-    #[doc(hidden)]
     pub fn erase_signatures(&mut self) -> Result<()> {
         let size = self.repaired.size();
         let mut is_erased = false;

@@ -3,9 +3,9 @@
 //! A journal is almost always contiguous on the device. The address of a block whose pointer is lost or wrong can
 //! therefore be inferred from the blocks around it.
 
-use fs_core::addr::BlockAddr;
 use fs_core::journal::extents::{self, JournalMap, SIZE_BYTES_MAX, SIZE_BYTES_MIN};
 use fs_core::journal::head::{self, Head};
+use fs_core::types::addr::BlockAddr;
 use pollster::block_on;
 
 use super::superblock::Identity;

@@ -4,14 +4,14 @@ use std::sync::Arc;
 
 use block::device::{BlockDevice, IoBuf};
 use cluster::area::Area;
-use fs_core::addr::InodeNo;
-use fs_core::attr::FileKind;
 use fs_core::format::block_size::BlockSize;
 use fs_core::format::dinode::{Dinode, RawDinode};
 use fs_core::format::log::RawLogHeader;
 use fs_core::format::marker::{self, RawMarker};
 use fs_core::format::meta::{self, BlockKind};
 use fs_core::format::superblock::{self, FORMAT_MAX, MULTIHOST_FORMAT, RawInum, RawSuperblock};
+use fs_core::types::addr::InodeNo;
+use fs_core::types::attr::FileKind;
 use pollster::block_on;
 use zerocopy::FromBytes;
 

@@ -2,13 +2,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use fs_core::addr::BlockAddr;
-use fs_core::attr::FileKind;
 use fs_core::format::dinode::flags;
 use fs_core::format::meta::{self, BlockKind};
 use fs_core::format::rgrp::{RawRindexEntry, RgrpLocation};
 use fs_core::format::system_files::RawQuota;
 use fs_core::journal::extents::SIZE_BYTES_MIN;
+use fs_core::types::addr::BlockAddr;
+use fs_core::types::attr::FileKind;
 use mkfs::options::JOURNALS_MAX;
 use zerocopy::FromBytes;
 

@@ -1,12 +1,12 @@
 //! Writes a directory from the list of its entries.
 
-use fs_core::addr::{BlockAddr, InodeNo};
-use fs_core::attr::FileKind;
 use fs_core::dir::{DOT, DOT_DOT};
 use fs_core::format::block_size::BlockSize;
 use fs_core::format::dinode::{DIR_DEPTH_MAX, flags};
 use fs_core::format::dirent::{self, DirentTarget, LEAF_HEADER_BYTES, Leaf};
 use fs_core::format::meta::{self, BlockKind};
+use fs_core::types::addr::{BlockAddr, InodeNo};
+use fs_core::types::attr::FileKind;
 
 use super::{Pass, tree, xattr};
 use crate::disk::block_with;

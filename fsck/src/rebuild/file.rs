@@ -1,7 +1,7 @@
 //! Repairs an inode that is not a directory.
 
-use fs_core::attr::FileKind;
 use fs_core::format::dinode::flags;
+use fs_core::types::attr::FileKind;
 
 use super::{Pass, tree, xattr};
 use crate::error::Result;

@@ -1,9 +1,9 @@
 //! Recomputes the resource group headers and bitmaps from the claims.
 
-use fs_core::addr::BlockAddr;
 use fs_core::format::log::StatfsDelta;
 use fs_core::format::meta::BlockKind;
 use fs_core::format::rgrp::{self, BlockState, FLAG_TRIMMED, RawRgrpHeader, RgrpHeader, RgrpLocation};
+use fs_core::types::addr::BlockAddr;
 use zerocopy::FromBytes;
 
 use super::Pass;

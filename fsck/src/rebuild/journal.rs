@@ -1,9 +1,9 @@
 //! Repairs one journal. Its log has been replayed, so a corrupt one can be reinitialized.
 
-use fs_core::attr::FileKind;
 use fs_core::format::dinode::flags;
 use fs_core::format::log::{self, NewHeader};
 use fs_core::journal::extents::SIZE_BYTES_MIN;
+use fs_core::types::attr::FileKind;
 
 use super::{Pass, system, tree};
 use crate::error::Result;

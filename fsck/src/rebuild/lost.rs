@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use fs_core::attr::FileKind;
 use fs_core::format::dinode::flags;
+use fs_core::types::attr::FileKind;
 
 use super::Pass;
 use super::file::File;

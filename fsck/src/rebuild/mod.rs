@@ -22,9 +22,9 @@ mod xattr;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use fs_core::addr::InodeNo;
-use fs_core::attr::{FileKind, Timestamp};
 use fs_core::format::dinode::{Dinode, flags};
+use fs_core::types::addr::InodeNo;
+use fs_core::types::attr::{FileKind, Timestamp};
 
 use self::groups::Generations;
 use self::namespace::Namespace;

@@ -7,9 +7,9 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use cluster::area::pointer::FILE_NAME;
-use fs_core::attr::FileKind;
 use fs_core::dir::{self, DOT_DOT};
 use fs_core::format::dinode::flags;
+use fs_core::types::attr::FileKind;
 use pollster::block_on;
 use roaring::RoaringTreemap;
 

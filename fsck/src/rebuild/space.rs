@@ -3,8 +3,8 @@
 use std::collections::VecDeque;
 use std::ops::Range;
 
-use fs_core::addr::BlockAddr;
 use fs_core::format::rgrp::RgrpLocation;
+use fs_core::types::addr::BlockAddr;
 use roaring::RoaringTreemap;
 
 use crate::disk::Disk;

@@ -2,11 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use fs_core::attr::FileKind;
 use fs_core::format::dinode::flags;
 use fs_core::format::log::StatfsDelta;
 use fs_core::format::rgrp::{RINDEX_ENTRY_BYTES, RawRindexEntry};
 use fs_core::format::system_files::{RawInumRange, RawStatfs};
+use fs_core::types::attr::FileKind;
 use mkfs::options::journal_bytes_default;
 use zerocopy::IntoBytes;
 

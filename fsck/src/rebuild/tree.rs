@@ -2,10 +2,10 @@
 
 use std::iter::Peekable;
 
-use fs_core::addr::BlockAddr;
 use fs_core::format::indirect;
 use fs_core::format::meta::{self, BlockKind};
 use fs_core::inode::map::capacity_blocks;
+use fs_core::types::addr::BlockAddr;
 
 use super::Pass;
 use crate::disk::block_with;

@@ -1,10 +1,10 @@
 //! Writes the extended attributes of an inode.
 
-use fs_core::addr::BlockAddr;
 use fs_core::format::block_size::BlockSize;
 use fs_core::format::dinode::flags;
 use fs_core::format::meta::{self, BlockKind};
 use fs_core::format::xattr::{self, NewRecord, Shape};
+use fs_core::types::addr::BlockAddr;
 
 use super::Pass;
 use crate::disk::block_with;

@@ -2,9 +2,9 @@
 
 use std::sync::OnceLock;
 
-use fs_core::addr::BlockAddr;
 use fs_core::format::block_size::BlockSize;
 use fs_core::format::meta;
+use fs_core::types::addr::BlockAddr;
 
 /// `block` with one byte changed so that its checksum is right. For other corruption, such a byte exists by chance in
 /// one of 4,000 blocks.

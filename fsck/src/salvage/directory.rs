@@ -2,12 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use fs_core::attr::FileKind;
 use fs_core::dir::{DOT, DOT_DOT};
 use fs_core::format::dinode::flags;
 use fs_core::format::dirent::{self, DIRENT_HEADER_BYTES, NAME_BYTES_MAX, RawDirent, RawLeaf};
 use fs_core::format::indirect;
 use fs_core::format::meta::BlockKind;
+use fs_core::types::attr::FileKind;
 use zerocopy::FromBytes;
 
 use super::MayOwn;

@@ -1,12 +1,12 @@
 //! Recognizes a dinode, even if one of the fields that identify it is corrupt.
 
-use fs_core::addr::{BlockAddr, InodeNo};
-use fs_core::attr::FileKind;
 use fs_core::dir::DOT;
 use fs_core::format::dinode::{self, DIR_DEPTH_MAX, Dinode, RawDinode, flags};
 use fs_core::format::directory_quota::Tag;
 use fs_core::format::dirent;
 use fs_core::format::meta::{self, BlockKind};
+use fs_core::types::addr::{BlockAddr, InodeNo};
+use fs_core::types::attr::FileKind;
 use zerocopy::FromBytes;
 
 use super::checksum::correct_byte;

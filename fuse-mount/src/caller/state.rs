@@ -14,7 +14,6 @@ const CLOCK_TICK: Duration = Duration::from_millis(10);
 
 /// The scheduler state of a thread.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum ThreadState {
     /// It sleeps interruptibly, is stopped or has exited.
     Idle,
@@ -36,7 +35,6 @@ pub enum ThreadState {
 
 /// What `/proc/PID/wchan` shows of a blocked thread.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum WaitChannel {
     /// It waits for a locked page, or for another thread's lookup.
     PageOrName,

@@ -7,9 +7,9 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use fs_core::addr::InodeNo;
-use fs_core::attr::FileKind;
 use fs_core::ops::handle::Orphan;
+use fs_core::types::addr::InodeNo;
+use fs_core::types::attr::FileKind;
 
 use super::cache::KernelCache;
 use super::handles::{KIND_BITS, MAPPER, READDIR_CACHE, READER, WRITER, kind_of};

@@ -6,7 +6,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI32, AtomicU32, Ordering};
 
-use fs_core::attr::{FileKind, Ownership, Timestamp};
+use fs_core::types::attr::{FileKind, Ownership, Timestamp};
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};

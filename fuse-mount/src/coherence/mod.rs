@@ -36,7 +36,6 @@ mod dentries;
 mod eviction;
 mod glock_history;
 mod handles;
-#[doc(hidden)]
 pub(crate) mod kernel;
 mod kernel_versions;
 mod linux;

@@ -2,8 +2,8 @@
 
 use std::sync::atomic::Ordering;
 
-use fs_core::addr::InodeNo;
-use fs_core::attr::{Attr, Caller, OpenFlags};
+use fs_core::types::addr::InodeNo;
+use fs_core::types::attr::{Attr, Caller, OpenFlags};
 
 use super::cache::CacheMode;
 use super::handles::{KIND_BITS, MAPPER, READDIR_CACHE, READER, WRITER, kind_of};

@@ -6,9 +6,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use fs_core::addr::InodeNo;
-use fs_core::attr::{Attr, DirEntry, FileKind};
 use fs_core::fs::Fs;
+use fs_core::types::addr::InodeNo;
+use fs_core::types::attr::{Attr, DirEntry, FileKind};
 
 use super::cache::KernelCache;
 use super::dentries::{DentryKey, LookupDecision};

@@ -5,6 +5,10 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use control::activity::{
+    Activity, BLOCKING_LOCK_REQUEST, ContendedLock, Contention, DiskIo, Holder, NodeCounters, Waiter,
+};
+use control::{LINE_MAX_BYTES, NodeState, NodeStatus};
 use fs_core::fs::Fs;
 use fs_core::glock::service::{Kind, Mode, Name};
 use fs_core::stats::Io;
@@ -13,10 +17,6 @@ use node::runtime::ClusterHandle;
 use serde::Serialize;
 
 use super::inquiries::{self, Inquiry};
-use crate::control::activity::{
-    Activity, BLOCKING_LOCK_REQUEST, ContendedLock, Contention, DiskIo, Holder, NodeCounters, Waiter,
-};
-use crate::control::{LINE_MAX_BYTES, NodeState, NodeStatus};
 use crate::kernel::InFlightRequests;
 
 const LOCKS_MAX: usize = 20;

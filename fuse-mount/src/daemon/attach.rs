@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use block::claim::Claim;
 use cluster::id::Tick;
+use control::loss::Loss;
 use fs_core::fs::Fs;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
@@ -24,7 +25,6 @@ use super::superblock;
 use super::takeover::reclaim::record_membership;
 use super::takeover::{Inheritance, InheritedConnection, MountDescription};
 use super::volume::MountedVolume;
-use crate::control::loss::Loss;
 use crate::error::MountError;
 use crate::file_locks::FileLocks;
 use crate::frontend::FuseFrontend;

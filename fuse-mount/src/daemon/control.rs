@@ -9,11 +9,17 @@ use std::time::{Duration, Instant};
 
 use cluster::area::ring::Event;
 use cluster::engine::notice::Notice;
-use fs_core::attr::Capabilities;
+use control::loss::Affected;
+use control::symptoms::Symptoms;
+use control::{
+    Command, ErrorReply, ExtendedCommand, ExtendedRequest, Grown, Journals, LINE_MAX_BYTES, Outcome, Request, Response,
+    ServiceRequest, Space, Trimmed, VERSION, Volume, WaitingRequest,
+};
 use fs_core::error::{FsError, one_line};
 use fs_core::fs::Fs;
 use fs_core::interrupt::interruptible;
-use fs_core::mount::peers::Unreported;
+use fs_core::ops::device_size::Unreported;
+use fs_core::types::attr::Capabilities;
 use futures_util::future::{Either, OptionFuture, join, select};
 use mounts::restart::Takeover;
 use node::runtime::ClusterHandle;
@@ -25,12 +31,6 @@ use tokio::net::UnixStream;
 use tokio::time::timeout;
 
 use crate::bounded::{self, UnmountInterrupt};
-use crate::control::loss::Affected;
-use crate::control::symptoms::Symptoms;
-use crate::control::{
-    Command, ErrorReply, ExtendedCommand, ExtendedRequest, Grown, Journals, LINE_MAX_BYTES, Outcome, Request, Response,
-    ServiceRequest, Space, Trimmed, VERSION, Volume, WaitingRequest,
-};
 use crate::daemon::copies::TreeCopies;
 use crate::daemon::directory_locks::DirectoryLocks;
 use crate::daemon::events::program;
@@ -309,7 +309,6 @@ impl ControlServer {
                 self.wait_for_writeback(client).await;
                 self.sync(client).await.map_err(|error| self.unless_replaced(error))
             }
-            _ => Err(error_reply(Errno::INVAL, format!("{NOT_UNDERSTOOD}: unknown variant"))),
         }
     }
 
@@ -394,9 +393,7 @@ impl ControlServer {
         let Some((processes, inodes)) = found.filter(|it| it.0.len() <= PROCESSES_MAX) else { return Ok(None) };
         let above = trees::above(&self.fs, directories.into_iter().map(FuseNodeId).collect(), Vec::from_iter(inodes));
         let above = self.until_unmounting(async { Ok(above.await) }).await?;
-        let mut affected = Affected::default();
-        affected.processes = processes;
-        affected.directories = above.into_iter().map(|node| node.0).collect();
+        let affected = Affected { processes, directories: above.into_iter().map(|node| node.0).collect() };
         Ok(Some(affected))
     }
 

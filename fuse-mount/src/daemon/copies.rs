@@ -6,16 +6,15 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use fs_core::addr::InodeNo;
+use control::ErrorReply;
+use control::copy::{BUSY_KEPT, Report, State};
 use fs_core::error::{FsError, one_line};
 use fs_core::fs::Fs;
 use fs_core::fs::tree_copy::{Outcome, TreeCopy};
+use fs_core::types::addr::InodeNo;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
-
-use crate::control::ErrorReply;
-use crate::control::copy::{BUSY_KEPT, Report, State};
 
 /// The most copies that wait for their next step.
 const WAITING_MAX: usize = 64;
@@ -58,11 +57,12 @@ impl TreeCopies {
             Ok(State::Busy { .. }) => self.keep(scratch, copy, BUSY_KEPT + UNFINISHED_KEPT),
             _ => copy.end().await,
         }
-        let mut report = Report::default();
-        report.state = state.map_err(error_reply)?;
-        report.inodes = progress.inodes;
-        report.used_bytes = progress.used_bytes;
-        report.read_bytes = progress.read_bytes;
+        let report = Report {
+            state: state.map_err(error_reply)?,
+            inodes: progress.inodes,
+            used_bytes: progress.used_bytes,
+            read_bytes: progress.read_bytes,
+        };
         Ok(report)
     }
 

@@ -5,6 +5,7 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use block::device::BlockDevice;
+use control::faults::Corruption;
 use fs_core::error::{CorruptKind, FsError, one_line};
 use fs_core::format::repair_state::RepairState;
 use fs_core::fs::{Fs, Replay};
@@ -13,8 +14,6 @@ use futures_util::future::OptionFuture;
 use mounts::faults::{corruption, now_s, shortened};
 use node::runtime::ClusterHandle;
 use tokio::sync::OnceCell;
-
-use crate::control::faults::Corruption;
 
 /// The write waits for the lease, which must not delay a withdrawal or an unmount for long.
 const WRITE_MAX: Duration = Duration::from_secs(5);
@@ -106,7 +105,7 @@ mod tests {
     use block::device::Operation;
     use block::faulty::FaultyDevice;
     use block::mem::MemDevice;
-    use fs_core::addr::BlockAddr;
+    use fs_core::types::addr::BlockAddr;
 
     use super::*;
 

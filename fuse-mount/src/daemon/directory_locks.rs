@@ -8,13 +8,13 @@
 use std::collections::HashSet;
 use std::sync::Arc;
 
-use fs_core::addr::InodeNo;
+use control::ErrorReply;
 use fs_core::fs::Fs;
+use fs_core::types::addr::InodeNo;
 use tokio::sync::{Mutex, MutexGuard};
 
 use super::takeover::reclaim::Reclaimed;
 use super::trees;
-use crate::control::ErrorReply;
 use crate::file_locks::FileLocks;
 use crate::kernel::{AdvisoryLock, Errno, FuseNodeId, LockKind};
 use crate::takeover::{DIRECTORY_LOCK, Ledger, Tracker};

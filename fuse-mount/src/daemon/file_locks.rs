@@ -6,6 +6,8 @@ use std::path::Path;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use control::FileLock;
+use control::file_locks::{FileLocks as Listing, ProgramLock};
 use fs_core::fs::Fs;
 use fs_core::glock::service::{Kind, Name};
 use node::runtime::ClusterHandle;
@@ -14,8 +16,6 @@ use support::proc;
 
 use super::activity::full_path;
 use super::volume::MountedVolume;
-use crate::control::FileLock;
-use crate::control::file_locks::{FileLocks as Listing, ProgramLock};
 use crate::file_locks::FileLocks;
 use crate::kernel::FuseNodeId;
 
@@ -104,8 +104,10 @@ impl LockLister {
     /// This node's reply to `inquiry`. Its paths start at the root of the volume, and its locks name no node.
     fn own(&self, locks: Vec<FileLock>, inquiry: &Inquiry) -> Listing {
         let selected = locks.into_iter().filter(|lock| !inquiry.is_only || inquiry.inodes.contains(&lock.inode));
-        let mut listing = Listing::default();
-        listing.locks = selected.map(|lock| ProgramLock::new(String::new(), None, lock)).collect();
+        let mut listing = Listing {
+            locks: selected.map(|lock| ProgramLock::new(String::new(), None, lock)).collect(),
+            ..Listing::default()
+        };
         keep_first(&mut listing, &inquiry.inodes);
         for ProgramLock { program, lock, .. } in &mut listing.locks {
             let name = proc::bytes(lock.process, "comm").ok();

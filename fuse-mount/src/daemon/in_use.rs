@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use cluster::area::release::LunfsVersion;
 use cluster::area::roster::AbsentNode;
+use control::faults::Corruption;
 use fs_core::error::{FsError, one_line};
 use fs_core::format::superblock;
 use fs_core::fs::Fs;
@@ -20,7 +21,6 @@ use tokio::time::sleep;
 
 use super::corruption::CorruptionFlag;
 use super::volume::MountedVolume;
-use crate::control::faults::Corruption;
 
 const INTERVAL: Duration = Duration::from_secs(2);
 /// How long the mark is withheld after an older node has left. If the new program of a `lunfs restart` cannot join

@@ -20,7 +20,6 @@ pub(super) fn leave() {
 }
 
 /// Moves this process into a scope unit of its own, if the host runs systemd.
-#[doc(hidden)]
 pub fn enter_own_scope() {
     if !mounts::fstab::has_systemd() {
         return;

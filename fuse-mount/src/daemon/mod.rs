@@ -13,13 +13,11 @@ use std::time::{Duration, Instant};
 
 pub use node::admin::foreign;
 use node::admin::runtime;
-#[doc(hidden)]
 pub use node::linux::boot::{DISKS as BOOT_DISKS, NEW_DISKS};
 pub use node::linux::clock;
 use node::linux::layers::DeviceStack;
 use node::linux::{self, boot, progress};
 
-#[doc(hidden)]
 pub use self::login_session::enter_own_scope;
 use crate::error::{MountError, one_line, status};
 use crate::guardian::machine::Backoff;
@@ -29,7 +27,6 @@ pub use crate::system::registry;
 use crate::system::{leftover, target, utab};
 
 mod activity;
-#[doc(hidden)]
 pub mod anchor;
 pub(crate) mod attach;
 mod budget;
@@ -44,7 +41,6 @@ mod device;
 mod directory_flocks;
 pub(crate) mod directory_locks;
 mod driver;
-#[doc(hidden)]
 pub mod events;
 mod faults;
 mod file_locks;
@@ -52,7 +48,6 @@ pub mod guardian;
 mod guardian_handle;
 mod in_use;
 mod inquiries;
-#[doc(hidden)]
 pub(crate) mod lifecycle;
 mod login_session;
 mod managers;
@@ -61,7 +56,6 @@ pub(crate) mod mount_watch;
 mod peer_losses;
 mod plan;
 mod priority;
-#[doc(hidden)]
 pub mod proxy;
 mod quota_usage;
 mod recorded_losses;
@@ -83,9 +77,6 @@ pub(crate) mod volume;
 use detach::Reporter;
 use plan::{DaemonRole, MountPaths};
 use takeover::InheritedConnection;
-
-#[doc(hidden)]
-pub use crate::compat::daemon::*;
 
 /// The status with which a daemon asks the mount helper to start another daemon. No user sees it.
 const TRY_AGAIN: u8 = u8::MAX;

@@ -2,12 +2,12 @@
 
 use std::sync::Arc;
 
+use control::quotas::{QUOTAS_MAX, QuotaUsage};
 use fs_core::error::FsError;
 use fs_core::fs::Fs;
 use fs_core::quota::{Quota, QuotaKind};
 
 use crate::bounded;
-use crate::control::quotas::{QUOTAS_MAX, QuotaUsage};
 
 /// The most records of the quota file that one request reads.
 const RECORDS_MAX: usize = 1 << 17;
@@ -19,18 +19,16 @@ pub(super) async fn fullest(fs: &Arc<Fs>) -> Result<Option<Vec<QuotaUsage>>, FsE
     let share = |quota: &Quota| quota.used_blocks as f64 / quota.limit_blocks as f64;
     quotas.sort_by(|a, b| share(b).total_cmp(&share(a)));
     let block_bytes = u64::from(fs.known_statfs().block_size_bytes);
-    let describe = |quota: &Quota| {
-        let mut usage = QuotaUsage::default();
-        usage.kind = match quota.id.kind {
+    let describe = |quota: &Quota| QuotaUsage {
+        kind: match quota.id.kind {
             _ if quota.id.is_directory() => "dir",
             QuotaKind::User => "user",
             QuotaKind::Group => "group",
         }
-        .to_owned();
-        usage.id = quota.id.id;
-        usage.used_bytes = quota.used_blocks.saturating_mul(block_bytes);
-        usage.limit_bytes = quota.limit_blocks.saturating_mul(block_bytes);
-        usage
+        .to_owned(),
+        id: quota.id.id,
+        used_bytes: quota.used_blocks.saturating_mul(block_bytes),
+        limit_bytes: quota.limit_blocks.saturating_mul(block_bytes),
     };
     Ok(Some(quotas.iter().take(QUOTAS_MAX).map(describe).collect()))
 }

@@ -7,6 +7,7 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use cluster::area::Area;
+use control::loss::{Loss, LostInode};
 use fs_core::fs::Fs;
 use fs_core::glock::service::{Kind, Name};
 use mounts::faults::shortened;
@@ -14,7 +15,6 @@ use mounts::faults::table::FaultTable;
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 
-use crate::control::loss::{Loss, LostInode};
 use crate::kernel::FuseNodeId;
 use crate::takeover::SyncCheck;
 

@@ -9,6 +9,9 @@ use std::time::Duration;
 use block::device::DeviceError;
 use cluster::area::roster::Roster;
 use cluster::engine::notice::Notice;
+use control;
+use control::ErrorReply;
+use control::symptoms::LastScrub;
 use fs_core::error::one_line;
 use mounts::faults::now_s;
 use node::runtime::ClusterHandle;
@@ -16,8 +19,6 @@ use parking_lot::Mutex;
 use rustix::io::Errno;
 use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
-
-use crate::control::{self, ErrorReply, symptoms::LastScrub};
 
 /// How long a mount, an unmount and a status command wait for the disk.
 const WAIT_MAX: Duration = Duration::from_secs(1);

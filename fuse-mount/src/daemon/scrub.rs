@@ -5,6 +5,9 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
+use control::ErrorReply;
+use control::faults::Corruption;
+use control::scrub::{Finding, PAGE, Report, Request, State};
 use fs_core::env::Env;
 use fs_core::error::{FsError, one_line};
 use fs_core::fs::Fs;
@@ -24,9 +27,6 @@ use super::corruption::CorruptionFlag;
 use super::faults::FaultPublisher;
 use super::roster::RosterKeeper;
 use super::volume::MountedVolume;
-use crate::control::ErrorReply;
-use crate::control::faults::Corruption;
-use crate::control::scrub::{Finding, PAGE, Report, Request, State};
 
 /// How often new findings are recorded.
 const RECORD_EVERY: Duration = Duration::from_secs(1);
@@ -108,7 +108,6 @@ impl ScrubRunner {
                 }
                 (Some(run), 0)
             }
-            _ => return Err(error_reply(Errno::INVAL, "unknown scrub request")),
         };
         let mut report = run.map(|run| self.report(&run, first));
         if !is_root && let Some(report) = &mut report {
@@ -156,10 +155,12 @@ impl ScrubRunner {
             return Err(error_reply(Errno::BUSY, "a scrub is already running; use --status, --wait or --cancel"));
         }
         self.fs.can_scrub().map_err(|error| ErrorReply { errno: error.errno(), message: one_line(&error) })?;
-        let mut report = Report::default();
-        report.data = data;
-        report.rate_bytes_per_s = rate_bytes_per_s;
-        report.started_ms = as_ms(SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default());
+        let report = Report {
+            data,
+            rate_bytes_per_s,
+            started_ms: as_ms(SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default()),
+            ..Report::default()
+        };
         let run = Arc::new(ScrubRun {
             scrub: Scrub::new(data, NonZeroU64::new(rate_bytes_per_s)),
             started: Instant::now(),
@@ -266,10 +267,12 @@ impl ScrubRunner {
 }
 
 fn convert(found: &scrub::ScrubFinding) -> Finding {
-    let mut finding = Finding::default();
-    finding.block = found.block.0;
-    finding.inode = found.inode.map(|inode| inode.get());
-    finding.path = found.path.as_ref().map(|path| shortened(&String::from_utf8_lossy(path)));
+    let mut finding = Finding {
+        block: found.block.0,
+        inode: found.inode.map(|inode| inode.get()),
+        path: found.path.as_ref().map(|path| shortened(&String::from_utf8_lossy(path))),
+        ..Finding::default()
+    };
     finding.corruption.clone_from(&found.corruption);
     finding
 }

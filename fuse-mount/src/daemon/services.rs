@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use control::{ErrorReply, ServiceRequest};
 use fs_core::fs::Fs;
 use node::linux::supervisors;
 use node::runtime::ClusterNode;
@@ -20,7 +21,6 @@ use service::manager::{Manager, Settings};
 use support::proc;
 use tokio::time::timeout;
 
-use crate::control::{ErrorReply, ServiceRequest};
 use crate::system::mountinfo::{self, FsId};
 
 /// The hidden subcommand of `lunfs service` that calls [`run_as_supervisor`].

@@ -20,11 +20,13 @@ pub(super) async fn collect(fs: &Arc<Fs>, requests: &InFlightRequests, cluster: 
     let is_space_stale = current.is_none();
     let space = current.unwrap_or_else(|| fs.known_statfs());
     let bytes = |blocks: u64| blocks.saturating_mul(space.block_size_bytes.into());
-    let mut symptoms = Symptoms::default();
-    symptoms.size_bytes = bytes(space.blocks_total);
-    symptoms.free_bytes = (!fs.is_read_only()).then(|| bytes(space.blocks_free));
-    symptoms.is_space_stale = is_space_stale;
-    symptoms.commits_each_change = fs.is_made_synchronous();
+    let mut symptoms = Symptoms {
+        size_bytes: bytes(space.blocks_total),
+        free_bytes: (!fs.is_read_only()).then(|| bytes(space.blocks_free)),
+        is_space_stale,
+        commits_each_change: fs.is_made_synchronous(),
+        ..Symptoms::default()
+    };
     let run = rustix::fs::statvfs("/run/lunfs").ok().filter(|run| run.f_blocks > 0);
     symptoms.run_free_bytes = run.map(|run| run.f_bfree.saturating_mul(run.f_frsize));
     let mut waiting = requests.waiting(Duration::ZERO).into_iter();

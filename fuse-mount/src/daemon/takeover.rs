@@ -13,11 +13,13 @@ use std::os::unix::net::UnixStream;
 use std::sync::Arc;
 
 use cluster::id::Tick;
+use control::loss::Loss;
 use fs_core::fs::Fs;
 use mounts::restart::Takeover as Report;
 use node::linux::clock::now;
 use node::linux::{progress, waiting};
 use parking_lot::Mutex;
+use reclaim::{Reclaimed, Reclaimer};
 use rustix::fs::FileType;
 use rustix::io::FdFlags;
 use serde::{Deserialize, Serialize};
@@ -26,14 +28,12 @@ use tokio::runtime::Runtime;
 use super::directory_locks::Revocation;
 use super::restart::RestartNote;
 use super::volume::MountedVolume;
-use crate::control::loss::Loss;
 use crate::frontend::FuseFrontend;
 use crate::guardian::successor::{GO, READY, STOPPED};
 use crate::handlers::{Handlers, IsSuperseded};
 use crate::system::mountinfo::FsId;
 use crate::system::registry::StandbyMarker;
 use crate::takeover::{HeaderField, Ledger, Tracker};
-use reclaim::{Reclaimed, Reclaimer};
 
 /// The identity of a mount, which its first daemon records in the ledger for all later ones. Its JSON belongs to the
 /// ledger's version.
@@ -188,9 +188,8 @@ pub(crate) async fn inherit(
     let tracker = Arc::new(Tracker::inherit(Arc::clone(ledger), service, frontend.platform.clone(), note.is_some()));
     let restored: Vec<_> = kept.iter().map(|granted| (granted.handle, granted.lock)).collect();
     let has_all_locks = tracker.settle_locks(&restored, is_recorded) == 0 && revocation.is_none();
-    let mut report = Report::default();
-    report.version = env!("CARGO_PKG_VERSION").to_owned();
-    report.pid = std::process::id();
+    let mut report =
+        Report { version: env!("CARGO_PKG_VERSION").to_owned(), pid: std::process::id(), ..Report::default() };
     (report.open_files, report.revoked_files) = tracker.count_handles();
     report.is_restart = note.is_some();
     report.pause_ms = note.as_ref().map(|note| now().since(Tick(note.paused_at)).as_ms());

@@ -2,9 +2,9 @@
 
 use std::collections::{BTreeSet, HashSet};
 
-use fs_core::addr::InodeNo;
 use fs_core::error::FsError;
 use fs_core::fs::Fs;
+use fs_core::types::addr::InodeNo;
 use futures_util::{StreamExt, stream};
 
 use crate::kernel::FuseNodeId;

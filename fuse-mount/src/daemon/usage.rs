@@ -123,9 +123,7 @@ fn disk_totals(fs: &Fs) -> Io {
 
 fn disk_usage(id: String, before: Io, after: Io, seconds: f64) -> DiskUsage {
     let requests = after.requests.saturating_sub(before.requests) as f64;
-    let mut disk = DiskUsage::default();
-    disk.id = id;
-    disk.requests = requests / seconds;
+    let mut disk = DiskUsage { id, requests: requests / seconds, ..DiskUsage::default() };
     if requests > 0.0 {
         disk.seconds = Some(after.time.saturating_sub(before.time).as_secs_f64() / requests);
     }
@@ -134,20 +132,20 @@ fn disk_usage(id: String, before: Io, after: Io, seconds: f64) -> DiskUsage {
 
 /// The row of a scrub. It runs inside the daemon, so without this the node's programs would seem to cause its load.
 fn scrub(fs: &Fs, bytes_per_second: f64) -> Program {
-    let mut program = Program::default();
-    program.name = Some("(scrub)".to_owned());
-    program.bytes = bytes_per_second;
+    let mut program = Program { name: Some("(scrub)".to_owned()), bytes: bytes_per_second, ..Program::default() };
     "READ".clone_into(&mut program.call);
     program.inode = fs.root().get();
     program
 }
 
 fn program(fs: &Fs, name: &str, account: &Account, seconds: f64) -> Program {
-    let mut program = Program::default();
-    program.name = Some(name.to_owned());
-    program.requests = account.requests as f64 / seconds;
-    program.bytes = account.bytes as f64 / seconds;
-    program.wait = account.calls.iter().map(|call| call.time.as_secs_f64()).sum::<f64>() / seconds;
+    let mut program = Program {
+        name: Some(name.to_owned()),
+        requests: account.requests as f64 / seconds,
+        bytes: account.bytes as f64 / seconds,
+        wait: account.calls.iter().map(|call| call.time.as_secs_f64()).sum::<f64>() / seconds,
+        ..Program::default()
+    };
     if let Some(longest) = account.calls.iter().max_by_key(|call| call.time) {
         longest.call.clone_into(&mut program.call);
         program.process = longest.process;

@@ -209,7 +209,7 @@ impl Grace {
                 let name = membership
                     .descriptor(peer.nonce)
                     .map_or_else(|| peer.to_string(), |descriptor| descriptor.name.clone());
-                (node::lock_node(*peer), name)
+                (node::engine::lock_node(*peer), name)
             });
             epoch.victims.is_empty().then(|| (peers.collect(), admissions(epoch)))
         })

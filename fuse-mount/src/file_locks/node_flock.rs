@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use cluster::id::Tick;
 use dlm::{Input, LockId, Mode, RequestFlags};
-use fs_core::addr::InodeNo;
+use fs_core::types::addr::InodeNo;
 use futures_util::StreamExt;
 use tokio::sync::Notify;
 

@@ -10,7 +10,6 @@ pub(crate) mod claim;
 pub(crate) mod driver;
 pub(crate) mod link;
 pub(crate) mod loss_record;
-#[doc(hidden)]
 pub(crate) mod machine;
 pub(crate) mod successor;
 mod unmount;

@@ -1,7 +1,7 @@
 //! Handlers for attributes and symlink targets.
 
-use fs_core::attr::{Attr, SetAttr};
 use fs_core::error::FsError;
+use fs_core::types::attr::{Attr, SetAttr};
 
 use super::{Handlers, to_errno};
 use crate::kernel::{Attributes, Errno, FuseNodeId, Process};

@@ -1,7 +1,7 @@
 //! Handlers that open, read, write, seek and sync files.
 
-use fs_core::attr::{Caller, OpenFlags, SeekTarget, WriteFlags};
 use fs_core::fs::ReadData;
+use fs_core::types::attr::{Caller, OpenFlags, SeekTarget, WriteFlags};
 
 use super::{Handlers, to_errno};
 use crate::coherence::ALL;

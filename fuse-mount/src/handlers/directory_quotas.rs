@@ -1,9 +1,9 @@
 //! Serves the ioctl of [`crate::quota::directory`]. A process that can open a directory may read its quota; the other
 //! operations need `CAP_SYS_ADMIN`.
 
-use fs_core::addr::InodeNo;
 use fs_core::error::FsError;
 use fs_core::quota::SetQuota;
+use fs_core::types::addr::InodeNo;
 use zerocopy::{FromBytes, FromZeros, IntoBytes};
 
 use super::{Handlers, to_errno};

@@ -1,7 +1,7 @@
 //! Handlers for READDIR and READDIRPLUS.
 
-use fs_core::attr::{Attr, DirEntry};
 use fs_core::error::FsError;
+use fs_core::types::attr::{Attr, DirEntry};
 
 use super::{Handlers, to_errno};
 use crate::kernel::{Entry, Errno, FuseNodeId, requester};

@@ -1,9 +1,9 @@
 //! Handlers that look up, create, remove and rename directory entries.
 
-use fs_core::attr::{Attr, Caller, FileKind, OpenFlags, RenameMode};
 use fs_core::error::FsError;
 use fs_core::fs::OpFuture;
 use fs_core::ops::rename::EntryLocation;
+use fs_core::types::attr::{Attr, Caller, FileKind, OpenFlags, RenameMode};
 
 use super::{Handlers, to_errno};
 use crate::kernel::{Entry, Errno, FuseNodeId, LookupResult, NO_NAME, Opened};

@@ -5,9 +5,9 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 
-use fs_core::addr::InodeNo;
 use fs_core::error::FsError;
 use fs_core::fs::Fs;
+use fs_core::types::addr::InodeNo;
 use node::runtime::ClusterNode;
 
 use crate::coherence::kernel::Kernel;

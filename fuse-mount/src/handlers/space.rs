@@ -1,7 +1,7 @@
 //! Handlers for FALLOCATE and COPY_FILE_RANGE.
 
-use fs_core::attr::{Allocation, Caller};
 use fs_core::ops::copy::FilePosition;
+use fs_core::types::attr::{Allocation, Caller};
 
 use super::{Handlers, to_errno};
 use crate::kernel::{Errno, FuseNodeId, Interruption};

@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use fs_core::addr::InodeNo;
 use fs_core::fs::Fs;
+use fs_core::types::addr::InodeNo;
 
 use super::{Handlers, to_errno};
 use crate::bounded;

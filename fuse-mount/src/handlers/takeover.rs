@@ -8,9 +8,9 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use cluster::id::Tick;
-use fs_core::addr::InodeNo;
 use fs_core::glock::service::Name;
 use fs_core::ops::handle::Orphan;
+use fs_core::types::addr::InodeNo;
 use futures_util::future::BoxFuture;
 use node::linux::clock::now;
 use parking_lot::Mutex;

@@ -2,8 +2,8 @@
 
 use std::sync::LazyLock;
 
-use fs_core::attr::{Caller, SetXattr};
 use fs_core::error::FsError;
+use fs_core::types::attr::{Caller, SetXattr};
 use service::catalog::ATTRIBUTE;
 use support::proc;
 

@@ -1,6 +1,6 @@
 //! Reads the capabilities of a requesting process from `/proc`, because FUSE does not send them.
 
-use fs_core::attr::{Capabilities, Ownership};
+use fs_core::types::attr::{Capabilities, Ownership};
 use support::proc::{self, Status};
 
 /// Capability numbers, from capabilities(7).

@@ -1,6 +1,6 @@
 //! Reads the supplementary groups of a requesting process from `/proc`, because FUSE does not send them.
 
-use fs_core::attr::Setgid;
+use fs_core::types::attr::Setgid;
 use support::proc::Status;
 
 /// The only extended attribute whose effect depends on the caller's groups.

@@ -1,6 +1,6 @@
 //! Decodes the supported ioctls and encodes their results, for both transports. See ioctl_iflags(2) and linux/fs.h.
 
-use fs_core::attr::{Capabilities, InodeFlags};
+use fs_core::types::attr::{Capabilities, InodeFlags};
 
 use super::{Errno, Process};
 use crate::quota;

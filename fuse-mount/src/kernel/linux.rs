@@ -1,6 +1,6 @@
 //! Decodes the system call flags and device numbers that FUSE passes through unchanged, for both transports.
 
-use fs_core::attr::{Allocation, OpenFlags, RenameMode, SeekTarget, WriteFlags, XattrMode};
+use fs_core::types::attr::{Allocation, OpenFlags, RenameMode, SeekTarget, WriteFlags, XattrMode};
 
 use super::Errno;
 

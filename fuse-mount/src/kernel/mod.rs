@@ -7,9 +7,9 @@
 use std::time::Duration;
 
 use control::latency;
-use fs_core::addr::InodeNo;
-use fs_core::attr::{Attr, Caller, FileKind, Ownership, Timestamp};
 use fs_core::error::FsError;
+use fs_core::types::addr::InodeNo;
+use fs_core::types::attr::{Attr, Caller, FileKind, Ownership, Timestamp};
 
 pub(crate) mod accounting;
 mod capabilities;
@@ -37,9 +37,6 @@ pub use native::{Notifier, Pages};
 pub use service::Service;
 pub use session::{Ended, Session};
 pub(crate) use signals::is_killed;
-
-#[doc(hidden)]
-pub use crate::compat::kernel::*;
 
 /// The FUSE node ID of an inode: [`FuseNodeId::ROOT`] for the root of the mount, otherwise the inode number. It has
 /// nothing to do with cluster nodes.
@@ -129,7 +126,6 @@ impl Process {
 
 /// The features of a connection that cache coherence depends on.
 #[derive(Debug, Clone, Copy, Default)]
-#[doc(hidden)]
 pub struct FuseProtocol {
     /// The kernel's minor version of FUSE 7.
     pub minor: u32,

@@ -4,7 +4,7 @@
 use std::cell::RefCell;
 
 use fs_core::atime::Atime;
-use fs_core::attr::Caller;
+use fs_core::types::attr::Caller;
 use support::proc::Status;
 
 use super::Process;

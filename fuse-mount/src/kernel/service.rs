@@ -3,7 +3,9 @@
 use std::future::Future;
 use std::ops::Deref;
 
-use fs_core::attr::{Allocation, Caller, DirEntry, OpenFlags, RenameMode, SeekTarget, SetAttr, SetXattr, WriteFlags};
+use fs_core::types::attr::{
+    Allocation, Caller, DirEntry, OpenFlags, RenameMode, SeekTarget, SetAttr, SetXattr, WriteFlags,
+};
 
 use super::interruption::Interruption;
 use super::ioctl::{Ioctl, IoctlCaller, IoctlReply};
@@ -48,13 +50,11 @@ pub trait Service: Send + Sync + 'static {
     }
 
     /// Whether to ask the kernel for mappings of direct opens. They rule out [`Service::has_parallel_writes`].
-    #[doc(hidden)]
     fn wants_direct_mappings(&self) -> bool {
         true
     }
 
     /// Whether the kernel may send the `O_DIRECT` writes of several threads to one file concurrently.
-    #[doc(hidden)]
     fn has_parallel_writes(&self) -> bool {
         false
     }
@@ -217,7 +217,6 @@ pub trait Service: Send + Sync + 'static {
     fn statfs(&self) -> impl Future<Output = Result<StatfsReply, Errno>> + Send;
 
     /// STATFS, for a service whose reply depends on the inode.
-    #[doc(hidden)]
     fn statfs_of(&self, _node: FuseNodeId) -> impl Future<Output = Result<StatfsReply, Errno>> + Send {
         self.statfs()
     }
@@ -326,6 +325,5 @@ pub trait Service: Send + Sync + 'static {
     }
 
     // The released name of `set_notifier`, which calls this by default, so that an older implementation still works.
-    #[doc(hidden)]
     fn tell_by(&self, _notifier: Notifier) {}
 }

@@ -4,10 +4,10 @@ use std::path::Path;
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::Duration;
 
+use control::{ExtendedCommand, ServiceRequest};
 use mounts::client::{ControlError, Daemon};
 use node::linux::supervisors;
 
-use crate::control::{ExtendedCommand, ServiceRequest};
 use crate::system::registry::Record;
 
 /// How long a forced or lazy unmount waits for a daemon that may hang.

@@ -1,11 +1,11 @@
 //! Implements `mount -o remount`, which can change the read-only state, the atime policy and the kernel's mount flags.
 
+use control::Command;
 use mounts::client::{ControlError, Daemon};
 use rustix::fs::StatVfsMountFlags;
 use rustix::io::Errno;
 use rustix::mount::MountFlags;
 
-use crate::control::Command;
 use crate::daemon::MountRequest;
 use crate::error::MountError;
 use crate::system::settings::{self, Settings};

@@ -17,7 +17,6 @@ pub type DeviceNumber = (u32, u32);
 
 /// A shared or private mapping of a file.
 #[derive(Debug, Clone, Copy)]
-#[doc(hidden)]
 pub struct Mapped {
     pub inode: u64,
     pub is_shared: bool,
@@ -28,7 +27,6 @@ pub struct Mapped {
 /// The process of a thread, with its parent, session and control group. An ID is 0 if it lies outside the daemon's PID
 /// namespace.
 #[derive(Debug, Clone, Default)]
-#[doc(hidden)]
 pub struct ProcessInfo {
     pub process: u32,
     pub parent: u32,
@@ -41,7 +39,6 @@ pub struct ProcessInfo {
 }
 
 /// The processes of a host: `Proc`, or a simulation's model.
-#[doc(hidden)]
 pub trait ProcessTable: std::fmt::Debug + Send + Sync {
     fn all(&self) -> Vec<u32>;
     fn process_info(&self, thread: u32) -> Option<ProcessInfo>;

@@ -47,7 +47,6 @@ impl QuotaIoctl {
 
 /// The limits and the usage of a directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct DirectoryQuota {
     /// The quota's ID, as it appears in the log and in fsck's messages.
     pub id: u32,

@@ -192,7 +192,6 @@ impl Options {
     ///
     /// # Errors
     /// The first such option.
-    #[doc(hidden)]
     pub fn check_single(&self) -> Result<(), MountError> {
         if self.single && self.runs_services() {
             let reason = "a mount with 'single' runs no services";
@@ -207,7 +206,6 @@ impl Options {
     }
 
     /// Why these valid options are a risk on this machine.
-    #[doc(hidden)]
     #[must_use]
     pub fn warning(&self) -> Option<String> {
         let [cache_mib, memory_mib] = [self.fs.cache_bytes >> 20, memory_bytes() >> 20];
@@ -500,7 +498,6 @@ fn without_value(text: &str) -> String {
 
 /// `list` up to its first option that names a fence agent or is invalid. Such an option can hold a password or a token,
 /// and so can those after it, because the end of an agent's options is unknown unless they are quoted correctly.
-#[doc(hidden)]
 #[must_use]
 pub fn without_secrets(list: &str) -> String {
     let mut options = Options::default();

@@ -17,7 +17,6 @@ mod directory_watch;
 mod ledger;
 mod service;
 mod standby;
-#[doc(hidden)]
 pub(crate) mod stepped;
 mod suspects;
 mod tracker;

@@ -50,7 +50,6 @@ pub(crate) struct ConnectionStandby {
 
 /// The state and the decisions of a standby, without its threads.
 #[derive(Debug)]
-#[doc(hidden)]
 pub struct StandbyState {
     channel: Arc<FuseChannel>,
     pub(super) ledger: Arc<Ledger>,

@@ -115,9 +115,7 @@ mod tests {
     use super::*;
 
     fn verdict_of(options: &str, has_generator: bool) -> Verdict {
-        let mut line = Line::default();
-        line.options = options.to_owned();
-        line.kind = "lunfs".to_owned();
+        let line = Line { options: options.to_owned(), kind: "lunfs".to_owned(), ..Line::default() };
         check_line(&line, has_generator, |_| Ok(None))[0].verdict
     }
 

@@ -30,7 +30,6 @@ use crate::{cluster_area, device};
 
 /// The outcome of a check.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Verdict {
     Ok,
     /// The check could not be made.
@@ -52,7 +51,6 @@ impl Verdict {
 }
 
 #[derive(Debug)]
-#[non_exhaustive]
 pub struct Finding {
     pub check: &'static str,
     pub verdict: Verdict,
@@ -95,11 +93,9 @@ pub fn examine(path: &Path, daemon: Option<&Daemon>) -> anyhow::Result<Vec<Findi
 }
 
 /// Judges the options of an fstab line as a mount would. Returns its warning, or its refusal as the error.
-#[doc(hidden)]
 pub type OptionParser = fn(&str) -> Result<Option<String>, String>;
 
 /// As [`examine`], and checks the options in fstab with `parser`.
-#[doc(hidden)]
 pub fn examine_with(path: &Path, daemon: Option<&Daemon>, parser: OptionParser) -> anyhow::Result<Vec<Finding>> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let examined = examine_cluster(device::open(path)?, path, daemon);
@@ -118,7 +114,6 @@ pub fn examine_with(path: &Path, daemon: Option<&Daemon>, parser: OptionParser) 
 }
 
 /// The checks that need no volume.
-#[doc(hidden)]
 #[must_use]
 pub fn examine_host() -> Vec<Finding> {
     fstab::check_line_ends().into_iter().chain(kernel::check(None)).chain(selinux::check(None)).collect()

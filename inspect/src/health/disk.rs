@@ -19,7 +19,6 @@ use crate::volume::Volume;
 use crate::{cluster_area, device};
 
 /// The status of a volume according to its disk.
-#[non_exhaustive]
 pub struct DiskStatus {
     /// The device's path, escaped.
     pub device: String,

@@ -2,7 +2,7 @@
 
 use control::faults::{Faults, Pause, Report, Unreadable};
 use control::loss::Loss;
-use fs_core::attr::Timestamp;
+use fs_core::types::attr::Timestamp;
 use monitor::Health;
 use mounts::client::Daemon;
 

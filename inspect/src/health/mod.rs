@@ -13,7 +13,6 @@ use control::faults::Faults;
 use monitor::Health;
 
 /// A problem of a volume.
-#[non_exhaustive]
 pub struct Problem {
     pub health: Health,
     /// A few words for the health line.

@@ -59,7 +59,6 @@ pub fn ask(daemon: &Daemon) -> Result<Replies, String> {
 
 /// As [`ask`], and also finds the full quotas. That scans the quota file, which is too costly for each refresh of the
 /// status page.
-#[doc(hidden)]
 pub fn ask_with_quotas(daemon: &Daemon) -> Result<Replies, String> {
     std::thread::scope(|scope| {
         let full = scope.spawn(|| quotas::full(daemon));
@@ -132,14 +131,12 @@ pub fn fencing_warnings(fencing: &FenceReport) -> Vec<String> {
 }
 
 /// The warning about full quotas, after [`ask_with_quotas`].
-#[doc(hidden)]
 #[must_use]
 pub fn quota_warnings(replies: &Replies, place: &str) -> Vec<String> {
     quotas::warning(&replies.services.full_quotas, place).into_iter().collect()
 }
 
 /// A warning for each node that a service lists although it is neither mounted nor offline, as after a typing error.
-#[doc(hidden)]
 #[must_use]
 pub fn unknown_node_warnings(Replies { report, services, roster, .. }: &Replies) -> Vec<String> {
     let Ok(Some(nodes)) = report else { return Vec::new() };

@@ -30,14 +30,12 @@ impl Services {
     }
 
     /// The memory use of the daemon.
-    #[doc(hidden)]
     #[must_use]
     pub const fn memory(&self) -> Option<Memory> {
         self.symptoms.memory
     }
 
     /// The latest scrub that any node has completed.
-    #[doc(hidden)]
     #[must_use]
     pub const fn last_scrub(&self) -> Option<&LastScrub> {
         self.symptoms.last_scrub.as_ref()
@@ -56,7 +54,6 @@ impl Services {
     }
 
     /// Removes the output of failed commands, which may contain secrets.
-    #[doc(hidden)]
     pub fn redact(&mut self) {
         let reports = self.overview.services.iter_mut().map(|item| &mut item.report);
         for failure in reports.flat_map(|report| report.failures.iter_mut().chain(&mut report.last_failure)) {
@@ -121,7 +118,6 @@ pub const fn state(report: &Report) -> &'static str {
 
 /// As [`state`], but also knows whether the service is unmanaged. One that has lost its supervisor counts as stopped,
 /// so that the alert for a service that is down fires.
-#[doc(hidden)]
 #[must_use]
 pub const fn shown_state(item: &Item) -> &'static str {
     if item.is_unmanaged && is_supervised(&item.report) { "unmanaged" } else { state(&item.report) }
@@ -134,7 +130,6 @@ const fn is_supervised(report: &Report) -> bool {
 
 /// A warning for each unmanaged service that still has its owner. The operator has chosen that state, so it leaves the
 /// health as it is.
-#[doc(hidden)]
 #[must_use]
 pub fn maintenance_warnings(overview: &Overview, place: &str) -> Vec<String> {
     let warning = |Item { report, .. }: &Item| {

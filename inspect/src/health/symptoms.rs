@@ -99,7 +99,6 @@ pub(crate) fn risks(symptoms: &Symptoms, place: &str) -> Vec<(&'static str, Desc
                      ignores. This report ends when you change the program, or run: lunfs clear {place}"
                 ),
             ),
-            _ => ("fails".to_owned(), "See the log (journalctl -t lunfs).".to_owned()),
         };
         let [path, state] = [program.path.as_os_str().as_encoded_bytes(), state.as_bytes()].map(escape);
         let detail = format!("The event program {path} {state}. Alerts of this node are lost.");

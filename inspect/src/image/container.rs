@@ -13,9 +13,9 @@
 use std::io::{self, ErrorKind, Read, Write};
 
 use cluster::area::Extent;
-use fs_core::addr::BlockAddr;
 use fs_core::format::block_size::BlockSize;
 use fs_core::format::superblock;
+use fs_core::types::addr::BlockAddr;
 use miniz_oxide::deflate::compress_to_vec;
 use miniz_oxide::inflate::decompress_to_vec_with_limit;
 
@@ -35,7 +35,6 @@ const COMPRESSION_LEVEL: u8 = 2;
 
 /// The device that an image was saved from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Header {
     pub block_size: BlockSize,
     pub size_bytes: u64,

@@ -4,8 +4,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use block::device::{BlockDevice, DeviceError, Durability, Geometry, IoBuf, IoFuture, Operation};
-use fs_core::addr::BlockAddr;
-use fs_core::attr::Timestamp;
 use fs_core::blocks::Blocks;
 use fs_core::format::block_size::BlockSize;
 use fs_core::format::meta;
@@ -13,6 +11,8 @@ use fs_core::format::superblock::Superblock;
 use fs_core::journal::chain::Bounds;
 use fs_core::journal::head;
 use fs_core::journal::recover::Recovery;
+use fs_core::types::addr::BlockAddr;
+use fs_core::types::attr::Timestamp;
 
 use crate::volume::Volume;
 

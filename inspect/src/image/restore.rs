@@ -5,8 +5,8 @@ use std::io::Read;
 use block::device::{BlockDevice, DeviceError, Durability, IoBuf};
 use cluster::area;
 use cluster::area::pointer::POINTER_BYTES;
-use fs_core::addr::BlockAddr;
 use fs_core::format::superblock::Superblock;
+use fs_core::types::addr::BlockAddr;
 
 use super::container::{Frame, Header, ImageReader};
 

@@ -7,10 +7,10 @@ use anyhow::Context;
 use block::device::{BlockDevice, IoBuf};
 use cluster::area::pointer::POINTER_BYTES;
 use cluster::area::{self, Extent};
-use fs_core::addr::BlockAddr;
 use fs_core::check::read::Reader;
 use fs_core::format::marker;
 use fs_core::format::superblock::Superblock;
+use fs_core::types::addr::BlockAddr;
 
 use super::container::{AreaCopy, Header, ImageWriter, POINTER_SECTOR_BYTES};
 use super::scrub::Scrubber;
@@ -23,7 +23,6 @@ const BATCH_BLOCKS: usize = 512;
 
 /// The result of saving an image.
 #[derive(Debug)]
-#[non_exhaustive]
 pub struct Saved {
     pub blocks: u64,
     /// Blocks that could not be read and were saved as zeroes.

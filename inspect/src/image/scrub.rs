@@ -7,13 +7,13 @@ use std::mem::offset_of;
 use std::ops::Range;
 
 use fs_core::acl;
-use fs_core::addr::BlockAddr;
-use fs_core::attr::FileKind;
 use fs_core::format::dinode::{self, RawDinode, flags};
 use fs_core::format::dirent::{DIRENT_HEADER_BYTES, LEAF_HEADER_BYTES, RawDirent};
 use fs_core::format::meta::{self, BlockKind, RawMetaHeader};
 use fs_core::format::xattr::{self, Namespace, RawXattrHeader};
 use fs_core::format::{marker, superblock};
+use fs_core::types::addr::BlockAddr;
+use fs_core::types::attr::FileKind;
 use zerocopy::FromBytes;
 
 use super::dirents;

@@ -7,8 +7,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use fs_core::addr::{BlockAddr, InodeNo};
-use fs_core::attr::FileKind;
 use fs_core::blocks::{BlockImage, Blocks};
 use fs_core::check::report::{Role, Watch};
 use fs_core::check::rule::Finding;
@@ -16,13 +14,14 @@ use fs_core::check::{self, Options};
 use fs_core::format::dinode::{Dinode, RawDinode, flags};
 use fs_core::format::indirect::{self, FIRST_IN_INDIRECT};
 use fs_core::format::xattr;
+use fs_core::types::addr::{BlockAddr, InodeNo};
+use fs_core::types::attr::FileKind;
 
 use super::dirents;
 use super::replayed::Replayed;
-use crate::volume::Volume;
 use crate::volume::directory::EntryBlocks;
-use crate::volume::processors;
 use crate::volume::tree::{Tree, TreeBlock};
+use crate::volume::{Volume, processors};
 
 /// Most blocks of one system file: the largest journal with the smallest block size.
 const SYSTEM_FILE_BLOCKS_MAX: usize = 1 << 21;

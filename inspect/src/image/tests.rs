@@ -5,14 +5,14 @@ use std::sync::{Arc, Mutex};
 
 use block::device::{BlockDevice, Durability, IoBuf};
 use block::mem::MemDevice;
-use fs_core::addr::{BlockAddr, InodeNo};
-use fs_core::attr::{Caller, Capabilities, InodeFlags, SetXattr, Timestamp, WriteFlags};
 use fs_core::check::report::{Role, Watch};
 use fs_core::check::rule::Finding;
 use fs_core::check::{self, Options};
 use fs_core::format::block_size::BlockSize;
 use fs_core::format::meta::{self, BlockKind};
 use fs_core::fs::{Fs, MountOptions};
+use fs_core::types::addr::{BlockAddr, InodeNo};
+use fs_core::types::attr::{Caller, Capabilities, InodeFlags, SetXattr, Timestamp, WriteFlags};
 use node::linux::clock::Clock;
 use test_kit::Rng;
 

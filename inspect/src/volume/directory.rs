@@ -3,13 +3,13 @@
 use std::collections::HashSet;
 use std::ops::Range;
 
-use fs_core::addr::BlockAddr;
 use fs_core::blocks::{BlockImage, Blocks};
 use fs_core::error::{CorruptKind, FsError};
 use fs_core::format::dinode::{self, DIR_DEPTH_MAX, Dinode};
 use fs_core::format::dirent::{self, Dirents, LEAF_HEADER_BYTES, Leaf};
 use fs_core::format::indirect;
 use fs_core::format::meta::{self, BlockKind};
+use fs_core::types::addr::BlockAddr;
 
 use super::DeviceBlocks;
 use super::tree::{Tree, TreeBlock};

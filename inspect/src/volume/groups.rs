@@ -1,13 +1,13 @@
 //! Reads the system files that describe the layout of a volume: the rindex and the jindex.
 
 use anyhow::{Context, bail};
-use fs_core::addr::{BlockAddr, InodeNo};
 use fs_core::blocks::{BlockImage, Blocks};
 use fs_core::dir;
 use fs_core::error::CorruptKind;
 use fs_core::format::dinode::Dinode;
 use fs_core::format::rgrp::{BlockState, RINDEX_ENTRY_BYTES, RawRindexEntry, RgrpLocation};
 use fs_core::journal::extents::JournalMap;
+use fs_core::types::addr::{BlockAddr, InodeNo};
 use zerocopy::FromBytes;
 
 use super::Volume;

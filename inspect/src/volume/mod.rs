@@ -4,13 +4,13 @@ pub mod directory;
 pub mod groups;
 pub mod tree;
 
-use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
+use std::sync::atomic::AtomicU32;
+use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use anyhow::bail;
 use block::device::{BlockDevice, IoBuf};
-use fs_core::addr::{BlockAddr, InodeNo};
 use fs_core::blocks::{BlockImage, Blocks};
 use fs_core::error::{CorruptKind, FsError};
 use fs_core::format::block_size::BlockSize;
@@ -18,6 +18,7 @@ use fs_core::format::dinode::Dinode;
 use fs_core::format::marker::{self, RawMarker};
 use fs_core::format::meta::{self, BlockKind};
 use fs_core::format::superblock::{self, Superblock};
+use fs_core::types::addr::{BlockAddr, InodeNo};
 
 /// Most reads of a block whose checksum is wrong. On a mounted volume, a read may have overlapped a write.
 const READS_MAX: u32 = 4;
@@ -46,7 +47,6 @@ pub struct DeviceBlocks {
 }
 
 /// A volume as its superblock describes it.
-#[non_exhaustive]
 pub struct Volume {
     pub blocks: DeviceBlocks,
     pub superblock: Superblock,

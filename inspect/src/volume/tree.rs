@@ -2,13 +2,13 @@
 
 use std::collections::HashSet;
 
-use fs_core::addr::BlockAddr;
 use fs_core::blocks::{BlockImage, Blocks};
 use fs_core::error::{CorruptKind, FsError};
 use fs_core::format::dinode::{self, Dinode};
 use fs_core::format::indirect::{self, FIRST_IN_DINODE, FIRST_IN_INDIRECT};
 use fs_core::format::meta::BlockKind;
 use fs_core::journal::extents::Extent;
+use fs_core::types::addr::BlockAddr;
 
 /// Walks a pointer tree. Terminates on a corrupt volume too: no indirect block is entered twice.
 pub struct Tree<'a, B> {

@@ -11,13 +11,13 @@ use block::device::BlockDevice;
 use cluster::area::pointer::FILE_NAME;
 use cluster::area::{Area, AreaError, Extent, Flaw, Layout, Seal};
 use cluster::times::Lease;
-use fs_core::attr::{Caller, Capabilities, FileKind, InodeFlags};
 use fs_core::error::FsError;
 use fs_core::format::superblock::{LOCK_PROTOCOL, Superblock};
 use fs_core::fs::Fs;
 use fs_core::mount::{in_use, read_superblock};
 use fs_core::ops::label;
 use fs_core::quota;
+use fs_core::types::attr::{Caller, Capabilities, FileKind, InodeFlags};
 
 use super::offline::{Access, Offline, claim, open_raw};
 use super::{not_mounted, runtime};

@@ -6,7 +6,6 @@ use cluster::engine::notice::Notice;
 use crate::runtime::ClusterHandle;
 use crate::status::ErrorReply;
 
-#[doc(hidden)]
 impl ClusterHandle {
     /// Makes all members use a random key, or with `reset` the one that the volume was made with.
     ///

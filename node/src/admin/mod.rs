@@ -8,10 +8,10 @@ use std::path::Path;
 use std::sync::Arc;
 
 use block::device::BlockDevice;
-use fs_core::addr::BlockAddr;
 use fs_core::error::{CorruptKind, FsError, one_line};
 use fs_core::format::superblock::OFFSET_BYTES;
 use fs_core::fs::{MountOptions, Replay};
+use fs_core::types::addr::BlockAddr;
 use tokio::runtime::Runtime;
 
 use crate::error::MountError;

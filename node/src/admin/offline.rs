@@ -20,9 +20,6 @@ use crate::linux::Identity;
 use crate::linux::clock::Clock;
 use crate::runtime::ClusterNode;
 
-#[doc(hidden)]
-pub use crate::compat::admin_offline::*;
-
 /// Whether a command changes the volume.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Access {
@@ -127,7 +124,6 @@ pub struct ExclusiveDevice {
     _claim: Claim,
 }
 
-#[doc(hidden)]
 impl ExclusiveDevice {
     /// As [`crate::runtime::ClusterHandle::rotate_key`].
     ///

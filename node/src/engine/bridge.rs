@@ -38,8 +38,8 @@ fn subject(owner: &Owner) -> Subject {
 
 #[cfg(test)]
 mod tests {
-    use fs_core::addr::{BlockAddr, InodeNo};
     use fs_core::journal::owner::OwnerKind;
+    use fs_core::types::addr::{BlockAddr, InodeNo};
 
     use super::*;
 

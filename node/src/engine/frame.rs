@@ -16,9 +16,6 @@ use dlm::{Class, NodeId, Subject};
 
 use crate::engine::io::InvalidMessage;
 
-#[doc(hidden)]
-pub use crate::compat::engine_frame::*;
-
 const LOCKS: u8 = 1;
 const SCANNED: u8 = 2;
 const ALL: u8 = 3;

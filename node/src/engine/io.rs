@@ -5,9 +5,6 @@ use std::net::SocketAddrV6;
 use cluster::engine::io as membership;
 use dlm::{NodeId, Subjects};
 
-#[doc(hidden)]
-pub use crate::compat::engine_io::*;
-
 /// An event that the driver passes to the node. Lock requests go through [`Node::lock`](crate::engine::Node::lock)
 /// instead.
 #[derive(Debug, Clone)]

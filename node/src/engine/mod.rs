@@ -41,9 +41,6 @@ use frame::{Frame, RecoveryMessage};
 use io::{Input, InvalidMessage, Output};
 use recovery::{PeerScans, Recoveries};
 
-#[doc(hidden)]
-pub use crate::compat::engine::*;
-
 /// The state of one incarnation, which exists while this node is a member.
 #[derive(Debug)]
 struct IncarnationState {

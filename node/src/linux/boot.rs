@@ -16,10 +16,8 @@ const RECENT: Duration = Duration::from_secs(300);
 /// The same for a mount from fstab, which systemd may first have kept waiting 900 s for the disk.
 const RECENT_FROM_FSTAB: Duration = Duration::from_secs(1200);
 /// The systemd generator links the disks that the boot mounts into this directory.
-#[doc(hidden)]
 pub const DISKS: &str = "/run/systemd/generator/lunfs-boot-disks";
 /// This directory below /run has an entry while systemd starts the mount of a disk that has just appeared.
-#[doc(hidden)]
 pub const NEW_DISKS: &str = "lunfs-new-disks";
 /// How long a mount on such a machine waits for peers and networks. systemd allows it 900 s.
 pub(crate) const MOUNT_WAIT: Duration = Duration::from_secs(870);
@@ -42,7 +40,6 @@ pub fn is_recent() -> bool {
 }
 
 /// Notes that this process mounts from fstab. If the disk may have been late, the mount counts as a part of the boot.
-#[doc(hidden)]
 pub fn note_mount_from_fstab() {
     let has_new_disk = std::fs::read_dir(Path::new("/run").join(NEW_DISKS)).is_ok_and(|mut it| it.next().is_some());
     IS_LATE_BOOT_MOUNT.store(has_new_disk || is_uptime_below(RECENT_FROM_FSTAB), Ordering::Relaxed);

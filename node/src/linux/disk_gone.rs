@@ -6,8 +6,6 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use super::layers::DeviceStack;
-#[doc(hidden)]
-pub use crate::compat::linux_disk_gone::*;
 
 /// The interval at which sysfs is checked.
 const POLL: Duration = Duration::from_secs(1);

@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use block::device::BlockDevice;
 use block::mem::MemDevice;
-use fs_core::attr::{Caller, Timestamp, WriteFlags};
 use fs_core::env::Env;
 use fs_core::error::FsError;
 use fs_core::fs::{Fs, MountOptions};
+use fs_core::types::attr::{Caller, Timestamp, WriteFlags};
 use tokio::task::JoinHandle;
 
 use super::Identity;
@@ -88,7 +88,7 @@ async fn stat_of_a_changing_file_does_not_demote_the_writer() {
             }
             _ => {
                 let mut seen = None;
-                let mut note = |entry: &fs_core::attr::DirEntry, attr: &_| {
+                let mut note = |entry: &fs_core::types::attr::DirEntry, attr: &_| {
                     seen = (entry.name == b"log").then_some(*attr).or(seen);
                     true
                 };

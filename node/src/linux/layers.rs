@@ -44,7 +44,6 @@ fn refresh_logical_volume(path: &str) -> bool {
 
 /// A device that is not known to be shareable.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct PrivateLayer {
     device: String,
     /// `None`: a mapped device whose table is unreadable.
@@ -151,7 +150,6 @@ impl DeviceStack {
     ///
     /// # Errors
     /// A layer still lacks its disk. The text names the command that repairs it.
-    #[doc(hidden)]
     pub fn reconnect(&self) -> Result<(), String> {
         for device in self.severed() {
             let name = attribute(device, "dm/name");

@@ -4,11 +4,9 @@
 mod address_space;
 mod addresses;
 pub(crate) mod area_location;
-#[doc(hidden)]
 pub mod boot;
 pub mod clock;
 mod clones;
-#[doc(hidden)]
 pub mod copies;
 pub mod disk_gone;
 pub mod fence;
@@ -16,7 +14,6 @@ pub mod fence;
 mod glimpse_test;
 pub mod in_flight;
 mod joining;
-#[doc(hidden)]
 pub mod layers;
 mod member;
 mod non_member;
@@ -37,9 +34,6 @@ pub(crate) use area_location::area_of;
 pub use area_location::find_area;
 pub use joining::Identity;
 pub use non_member::{refuse_if_used, watch_for_other_nodes};
-
-#[doc(hidden)]
-pub use crate::compat::linux::*;
 
 /// The directories that can hold the runtime files of daemons: `/run/lunfs`, then that of a user without access to it.
 #[must_use]

@@ -31,13 +31,11 @@ pub fn use_terminal() {
 }
 
 /// Passes each reason to `observer` as well as to the log.
-#[doc(hidden)]
 pub fn observe(observer: impl Fn(&str) + Send + Sync + 'static) {
     OBSERVER.set(Box::new(observer)).ok();
 }
 
 /// Sends messages to `caller` instead of standard error. `None` closes that file.
-#[doc(hidden)]
 pub fn redirect(caller: Option<File>) {
     *CALLER.lock() = caller.map(Arc::new);
 }

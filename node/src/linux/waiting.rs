@@ -21,7 +21,6 @@ const BY_PEER: &str = " by a peer";
 const HOLDERS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Whether `reason` is a peer's replay of a failed node's journal.
-#[doc(hidden)]
 #[must_use]
 pub fn is_for_replay_by_peer(reason: &str) -> bool {
     reason.ends_with(BY_PEER)

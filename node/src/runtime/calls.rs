@@ -195,7 +195,6 @@ impl Calls {
     }
 }
 
-#[doc(hidden)]
 impl ClusterHandle {
     /// Answers the inquiries of peers from now on. `handler` must not wait for a glock, the disk or a peer.
     pub fn answer_inquiries(&self, handler: impl Fn(&[u8]) -> Vec<u8> + Send + Sync + 'static) {

@@ -16,9 +16,7 @@ const DIGESTED_BYTES: usize = 512;
 const READ_BYTES: usize = 4096;
 
 /// The last heartbeat and the last commit of a node.
-#[doc(hidden)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Durable {
     pub(super) heartbeat: Mark,
     commit: Option<Commit>,
@@ -133,8 +131,8 @@ impl DurableTracker {
 mod tests {
     use block::device::Durability;
     use block::mem::MemDevice;
-    use fs_core::attr::{Caller, Timestamp};
     use fs_core::fs::{Fs, MountOptions};
+    use fs_core::types::attr::{Caller, Timestamp};
 
     use super::*;
     use crate::linux::Identity;

@@ -18,28 +18,22 @@ pub trait Frontend: Send + Sync + 'static {
     fn on_joined(&self, _member: &Member, _lease: &Arc<Gate>) {}
     /// The node has entered an epoch. No lock that the epoch's new victims held has been granted to it yet.
     /// `predecessor` is the incarnation whose locks this node has kept by resuming.
-    #[doc(hidden)]
     fn on_epoch(&self, _epoch: &Epoch, _predecessor: Option<NodeId>) {}
     /// Whether the mount can change the volume.
-    #[doc(hidden)]
     fn is_writable(&self) -> bool {
         false
     }
     /// Whether this daemon replaces an earlier one of the same mount.
-    #[doc(hidden)]
     fn is_successor(&self) -> bool {
         false
     }
     /// The mount's last durable writes. A new node joins only on a disk that holds that heartbeat.
-    #[doc(hidden)]
     fn durable(&self) -> Option<Durable> {
         None
     }
     /// The node has written a newer heartbeat or commit. Must not block.
-    #[doc(hidden)]
     fn on_durable(&self, _durable: Durable) {}
     /// The machine has gone back in time, so no open file may continue under the next node. Must not block.
-    #[doc(hidden)]
     fn on_reverted(&self) {}
     /// The frontend is about to cache a range of an inode, whose glock the caller holds.
     fn cache_pages(&self, _inode: u64, _range_bytes: Range<u64>) {}
@@ -59,22 +53,18 @@ pub trait Frontend: Send + Sync + 'static {
         Box::pin(std::future::ready(()))
     }
     /// As [`Frontend::freeze`], but write(2) continues.
-    #[doc(hidden)]
     fn block_stores(&self) -> Done<'_> {
         self.freeze()
     }
     /// Ready when the pages that are dirty now are written back.
-    #[doc(hidden)]
     fn write_back(&self) -> Done<'_> {
         Box::pin(std::future::ready(()))
     }
 
     /// Reports whether all completed changes are durable, and each further one will be when it completes.
-    #[doc(hidden)]
     fn on_synchronous(&self, _is_synchronous: bool) {}
 
     /// The node is about to stop. New requests should wait for its successor.
-    #[doc(hidden)]
     fn pause(&self) {}
 
     /// Ends a freeze.
@@ -95,7 +85,6 @@ pub trait Frontend: Send + Sync + 'static {
         false
     }
     /// Whether a program here may hold a file lock on an inode.
-    #[doc(hidden)]
     fn has_file_lock(&self, _inode: u64) -> bool {
         false
     }

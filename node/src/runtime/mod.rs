@@ -65,9 +65,6 @@ use retry::RetryingDevice;
 pub use single_node::SingleNodeLocks;
 pub use volume::unmount;
 
-#[doc(hidden)]
-pub use crate::compat::runtime::*;
-
 /// How long a leaving node waits for its peers to acknowledge. They evict it afterwards.
 const LEAVE_MAX: Duration = Duration::from_secs(30);
 
@@ -215,7 +212,6 @@ impl ClusterNode {
 
     /// Returns a function that tells after which epoch no node has failed with the glock of an inode in exclusive mode.
     /// That is known for a file which has been locked here since this node last changed it.
-    #[doc(hidden)]
     pub fn intact_since(&self) -> impl Fn(u64) -> BoxFuture<'static, Option<u64>> + Send + Sync + use<> {
         let member = self.member.downgrade();
         let locks = Arc::downgrade(&self.core.locks);
@@ -276,7 +272,6 @@ impl ClusterNode {
     }
 
     /// Tells the peers that the node is about to leave, so that it loses a tie in a partition.
-    #[doc(hidden)]
     pub fn begin_unmount(&self) {
         self.member.handle_stall(StallInput::Unmounting);
     }

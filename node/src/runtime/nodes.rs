@@ -45,19 +45,16 @@ impl ClusterHandle {
     }
 
     /// The cluster area, behind the lease gate.
-    #[doc(hidden)]
     pub fn area(&self) -> Area {
         self.member.cluster_area().clone().wrap_device(|_| Arc::clone(&self.core.device))
     }
 
     /// Adds the fault "node NAME `predicate`" to the event log, with one of the next heartbeats.
-    #[doc(hidden)]
     pub fn log_event(&self, predicate: &str) {
         self.member.log_event(predicate);
     }
 
     /// This node's name and ID; both are empty while it is not part of the membership.
-    #[doc(hidden)]
     pub fn identity(&self) -> (String, String) {
         self.member.inspect(|node| {
             let mut statuses = node.membership().peer_statuses(self.member.now()).into_iter();
@@ -67,20 +64,17 @@ impl ClusterHandle {
     }
 
     /// Whether this node may access the disk now.
-    #[doc(hidden)]
     pub fn has_lease(&self) -> bool {
         self.core.gate.is_open()
     }
 
     /// The IDs of the members.
-    #[doc(hidden)]
     pub fn member_ids(&self) -> Vec<String> {
         self.member.inspect(|node| node.membership().epoch().members.iter().map(ToString::to_string).collect())
     }
 
     /// Waits, for at most `limit`, until this node knows the name and the version of each member. It learns of a new
     /// member from a datagram, but reads those facts from the disk with its next heartbeat.
-    #[doc(hidden)]
     pub async fn until_members_are_known(&self, limit: Duration) {
         let are_known = || {
             self.member.inspect(|node| {
@@ -97,19 +91,16 @@ impl ClusterHandle {
     }
 
     /// Whether a node has failed and is not recovered yet.
-    #[doc(hidden)]
     pub fn awaits_recovery(&self) -> bool {
         self.member.inspect(|node| !node.membership().epoch().victims.is_empty())
     }
 
     /// The age of the oldest glock request.
-    #[doc(hidden)]
     pub fn longest_lock_wait(&self) -> Duration {
         self.core.locks.waits().first().map_or(Duration::ZERO, |(.., waited)| *waited)
     }
 
     /// The names of the peers that answer datagrams, and whose connection is down or keeps breaking.
-    #[doc(hidden)]
     pub fn unstable_peers(&self) -> Vec<String> {
         let peers = self.member.inspect(|node| node.membership().peer_statuses(self.member.now())).into_iter();
         peers.filter(|peer| peer.is_heard && self.member.is_unstable(peer.node)).map(|peer| peer.person.name).collect()

@@ -23,9 +23,6 @@ use transport::secure::PreSharedKey;
 
 use super::member::Member;
 
-#[doc(hidden)]
-pub use crate::compat::runtime_platform::*;
-
 /// The environment of one node.
 pub struct Platform {
     /// Time and tasks.
@@ -52,7 +49,6 @@ pub trait Clock: std::fmt::Debug + Send + Sync + 'static {
     fn env(&self) -> Arc<dyn Env>;
     /// The number of known *pauses*, during which the machine and [`Clock::now`] have stood still. Its lease may have
     /// ended in one, or it may have been reverted to a snapshot. Call it directly before each write to the disk.
-    #[doc(hidden)]
     fn pauses(&self) -> u64 {
         0
     }
@@ -101,7 +97,6 @@ pub trait Network: Send + Sync + 'static {
 
 /// The streams of one incarnation. Each method has the contract of its counterpart in [`transport::mesh::Mesh`]. `room`
 /// waits until a stream has space for a message of the given length.
-#[allow(missing_docs)]
 pub trait Mesh: Send + Sync + 'static {
     fn node(&self) -> NodeId;
     fn set_peer(&self, node: NodeId, addresses: Vec<SocketAddr>) -> Result<(), PeerError>;
@@ -112,7 +107,6 @@ pub trait Mesh: Send + Sync + 'static {
     fn peers(&self) -> Vec<(NodeId, bool)>;
     fn stop(&self);
     /// The default suits a mesh without authentication.
-    #[doc(hidden)]
     fn set_keys(&self, _current: PreSharedKey, _other: Option<PreSharedKey>) {}
 }
 
@@ -126,7 +120,6 @@ pub trait StreamHandler: Send + Sync + 'static {
     /// Handles a change of a connection.
     fn event(&self, event: PeerEvent);
     /// Whether a new connection may carry its stream now.
-    #[doc(hidden)]
     fn admits_connections(&self) -> bool {
         true
     }
@@ -168,20 +161,17 @@ pub trait Fencer: Any + Send + Sync {
     fn boot_grace(&self) -> Option<Duration>;
 
     /// Completes what must not end with this process. The node has left.
-    #[doc(hidden)]
     fn finish(self: Arc<Self>, _member: Member) -> BoxFuture<'static, ()> {
         Box::pin(async {})
     }
 
     /// The machine was reverted to a snapshot, or is a clone of a machine that may still run.
-    #[doc(hidden)]
     fn on_reverted(&self) {}
 
     /// The node has lost its locks while the machine was paused, so programs may have read outdated caches.
     fn on_evicted_during_pause(&self) {}
 
     /// If this host has just booted: how long a mount that begins now waits for late peers and networks.
-    #[doc(hidden)]
     fn boot_wait(&self) -> Option<Duration> {
         self.boot_grace()
     }

@@ -33,7 +33,6 @@ pub(super) struct Reports {
     pub(super) journals: Mutex<HashMap<dlm::NodeId, u32>>,
 }
 
-#[doc(hidden)]
 impl ClusterHandle {
     /// Logs and counts an event of a service.
     pub(super) fn record(&self, event: &Event) {
@@ -49,7 +48,6 @@ impl ClusterHandle {
             Event::Standby { node, is_standby, .. } => {
                 Notice::new(if *is_standby { "node_standby" } else { "node_unstandby" }, node, &text)
             }
-            _ => Notice::new("other", "", &text),
         };
         self.log_notice(notice);
     }

@@ -13,7 +13,6 @@ use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout};
 
 pub use self::report::{Failure, Report};
-#[doc(hidden)]
 pub use self::report::{Item, Overview};
 pub use self::review::Review;
 use crate::catalog::{Catalog, Change, Rejection, Service};
@@ -31,8 +30,6 @@ const STALLED_REPLY_TIMEOUT: Duration = Duration::from_millis(400);
 
 /// The outcome of an edit.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
-#[doc(hidden)]
 pub struct Plan {
     /// The effect on each service: first the removed ones, then the others in start order.
     pub effects: Vec<(String, Effect)>,
@@ -76,7 +73,6 @@ impl Admin {
     ///
     /// # Errors
     /// The definitions cannot be read.
-    #[doc(hidden)]
     pub async fn overview(&self) -> Result<Overview, LoadError> {
         let store = self.store.clone();
         let read = async {
@@ -141,7 +137,6 @@ impl Admin {
     ///
     /// # Errors
     /// [`Self::edit`] would refuse it.
-    #[doc(hidden)]
     pub async fn plan(&self, edit: &Edit) -> Result<Plan, Rejection> {
         let Draft { previous, next, discarded, view } = &self.draft(edit).await?;
         let review = async |new: &Service| {
@@ -174,7 +169,6 @@ impl Admin {
     ///
     /// # Errors
     /// The edit is invalid or cannot be stored, or a service has not stopped in time.
-    #[doc(hidden)]
     pub async fn edit(&self, edit: &Edit) -> Result<Plan, Rejection> {
         let lock = self.store.lock().await?;
         let Draft { previous, mut next, discarded, view } = self.draft(edit).await?;

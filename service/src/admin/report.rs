@@ -50,7 +50,6 @@ pub struct Failure {
 
 /// All services of a volume.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Overview {
     /// In the order in which they were added.
     pub services: Vec<Item>,
@@ -64,7 +63,6 @@ pub struct Overview {
 
 /// A [`Report`], and the facts that it has no field for.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Item {
     /// The definition and its state.
     pub report: Report,

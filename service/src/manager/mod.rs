@@ -88,7 +88,6 @@ impl Manager {
 
     /// The longest time that [`Self::drain`] takes if all services obey SIGKILL.
     #[must_use]
-    #[doc(hidden)]
     pub fn drain_timeout(&self) -> Duration {
         self.context.catalog.lock().as_deref().map_or(Duration::ZERO, Catalog::stop_timeout)
     }

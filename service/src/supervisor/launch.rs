@@ -79,7 +79,6 @@ pub fn launch(program: &OsString, arguments: &[OsString]) -> io::Result<Infallib
 ///
 /// # Errors
 /// The priority cannot be changed.
-#[doc(hidden)]
 pub fn shed_daemon_settings() -> io::Result<()> {
     std::fs::write(proc::path("self", "oom_score_adj"), "0").ok();
     // SAFETY: clears a flag of this thread. It fails only without the privilege that setting the flag needs.

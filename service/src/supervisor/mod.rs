@@ -20,7 +20,6 @@ use std::time::{Duration, Instant};
 use self::check::Checker;
 use self::failsafe::KillTimer;
 pub use self::launch::launch;
-#[doc(hidden)]
 pub use self::launch::shed_daemon_settings;
 use self::link::Link;
 use self::processes::Processes;

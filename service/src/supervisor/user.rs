@@ -19,7 +19,6 @@ struct Account {
 ///
 /// # Errors
 /// The name that is unknown.
-#[doc(hidden)]
 pub fn check_user(identity: &str) -> io::Result<()> {
     resolve(identity).map(drop)
 }

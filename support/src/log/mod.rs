@@ -54,7 +54,6 @@ pub fn start(foreground: bool) {
 }
 
 /// Ends logging in the foreground. The caller can then print an error without waiting for a stalled reader.
-#[doc(hidden)]
 pub fn finish() {
     if !flush() || !StandardError::is_writable() {
         File::options().write(true).open("/dev/null").map(rustix::stdio::dup2_stderr).ok();

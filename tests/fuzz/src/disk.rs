@@ -3,7 +3,6 @@
 use std::sync::{Arc, LazyLock};
 
 use block::device::BlockDevice;
-use fs_core::attr::{Allocation, Attr, DirEntry, FileKind, RenameMode, SeekTarget, SetAttr, SetXattr, WriteFlags};
 use fs_core::check::report::Watch;
 use fs_core::check::rule::Finding;
 use fs_core::error::FsError;
@@ -11,6 +10,9 @@ use fs_core::format::block_size::BlockSize;
 use fs_core::format::meta::{self, BlockKind};
 use fs_core::format::rgrp;
 use fs_core::fs::Fs;
+use fs_core::types::attr::{
+    Allocation, Attr, DirEntry, FileKind, RenameMode, SeekTarget, SetAttr, SetXattr, WriteFlags,
+};
 use test_kit::disk::ForkDisk;
 
 use crate::common::block_on;

@@ -26,7 +26,6 @@ const CALLER: Caller = Caller { uid: 0, gid: 0, umask: 0 };
 
 /// The call that a scenario times, and its circumstances.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Call {
     /// A listing of a directory that the peer fills.
     List,

@@ -6,11 +6,11 @@ use std::ops::Range;
 use std::sync::{Arc, OnceLock, Weak};
 
 use cluster::id::{Span, Tick};
-use fs_core::addr::InodeNo;
-use fs_core::attr::WriteFlags;
 use fs_core::error::FsError;
 use fs_core::fs::Fs;
 use fs_core::glock::service::{CacheInvalidation, Done};
+use fs_core::types::addr::InodeNo;
+use fs_core::types::attr::WriteFlags;
 use node::runtime::member::Member;
 use node::runtime::{Frontend, Gate};
 use parking_lot::Mutex;

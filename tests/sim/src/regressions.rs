@@ -5,8 +5,8 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::task::Poll;
 
-use fs_core::attr::{Caller, WriteFlags};
 use fs_core::fs::Fs;
+use fs_core::types::attr::{Caller, WriteFlags};
 use futures_util::future::select_all;
 use node::runtime::ClusterNode;
 use test_kit::Rng;

@@ -4,11 +4,11 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use fs_core::attr::{Caller, Capabilities, InodeFlags, OpenFlags, RenameMode, SetAttr, WriteFlags};
 use fs_core::error::FsError;
 use fs_core::interrupt::interruptible;
 use fs_core::quota::SetQuota;
 use fs_core::types::InodeNo;
+use fs_core::types::attr::{Caller, Capabilities, InodeFlags, OpenFlags, RenameMode, SetAttr, WriteFlags};
 use test_kit::Rng;
 use tokio::sync::watch;
 
@@ -98,7 +98,6 @@ impl Pair {
 
 /// The faults that [`fault_during_a_change`] takes.
 #[derive(Debug, Clone, Copy)]
-#[non_exhaustive]
 pub enum Failure {
     /// The server is killed, and then fenced.
     Crash,
@@ -210,7 +209,6 @@ pub fn crash_after_a_replacement_was_seen(delay: Micros) -> Option<String> {
 
 /// The two changes of [`crash_after_two_changes`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Sequence {
     /// An append without an allocation to the node's own file, and a shipped unlink.
     AppendAndUnlink,
@@ -301,7 +299,6 @@ pub fn unlink_after_a_create() -> Option<String> {
 
 /// The ways in which the permissions of a served directory change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Chmod {
     /// By the server.
     Server,

@@ -20,7 +20,6 @@ const CALLER: Caller = Caller { uid: 0, gid: 0, umask: 0 };
 
 /// The program that goes through the tree.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Walk {
     /// `rm -r`, in readdir order.
     Remove,
@@ -34,7 +33,6 @@ pub enum Walk {
 
 /// The cost of a walk.
 #[derive(Debug, Clone, Copy, Default)]
-#[non_exhaustive]
 pub struct WalkCost {
     /// In microseconds.
     pub time: Micros,

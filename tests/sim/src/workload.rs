@@ -7,10 +7,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use fs_core::addr::InodeNo;
-use fs_core::attr::{Caller, DirEntry, RenameMode, SetAttr, SetXattr, WriteFlags};
 use fs_core::error::FsError;
 use fs_core::fs::Fs;
+use fs_core::types::addr::InodeNo;
+use fs_core::types::attr::{Caller, DirEntry, RenameMode, SetAttr, SetXattr, WriteFlags};
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
 

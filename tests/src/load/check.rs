@@ -1,5 +1,4 @@
 //! Checks the tree that a crash has left against the guarantees recorded in a [`History`].
-#![allow(missing_docs)] // The fields of the variants are self-explanatory.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::MetadataExt;

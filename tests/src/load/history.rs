@@ -1,5 +1,4 @@
 //! Records the operations of one thread, and which of them are guaranteed to be durable.
-#![allow(missing_docs)] // The fields of the variants are self-explanatory.
 
 use std::collections::BTreeMap;
 

@@ -1,5 +1,4 @@
 //! The names of one thread, and the operations that change them.
-#![allow(missing_docs)] // The fields of the variants are self-explanatory.
 
 use std::collections::BTreeMap;
 

@@ -18,7 +18,6 @@ use crate::scratch::kill;
 
 /// Something that interrupts the programs of a node, or of all nodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Event {
     /// `lunfs restart`.
     Restart,

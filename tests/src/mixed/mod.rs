@@ -157,7 +157,6 @@ fn create_files(worker: &Worker) -> Step {
 
 /// The phases of a run.
 #[derive(Debug, Clone, Copy)]
-#[non_exhaustive]
 pub enum Plan<'a> {
     /// This many phases, whose profiles and events the seed selects, and one with `-o single`.
     Drawn(usize),

@@ -1,6 +1,6 @@
 //! Tests the commands that a mounted volume serves: df, freeze, thaw and remount, and invalid input on the control
 //! socket.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)] // A failed check panics.
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // A failed check panics.
 
 use std::fs;
 use std::io::{Read, Write};

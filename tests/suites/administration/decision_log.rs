@@ -1,6 +1,6 @@
 //! Tests that `LUNFS_LOG=debug` explains a shipped rename, a demotion and a refusal in the journal of a detached
 //! daemon, and that the default level logs none of it.
-#![allow(clippy::unwrap_used, missing_docs)] // A failed check panics.
+#![allow(clippy::unwrap_used)] // A failed check panics.
 
 use std::ffi::OsStr;
 use std::path::Path;

@@ -1,5 +1,5 @@
 //! A mounted device is busy for other programs, and a read-only mount leaves a VHDX file unchanged.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)] // A failed check panics.
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // A failed check panics.
 
 use std::fs::{self, File};
 use std::os::unix::fs::OpenOptionsExt;

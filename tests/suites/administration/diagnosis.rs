@@ -1,6 +1,6 @@
 //! Default ports, the messages of a waiting mount, machine identities and `lunfs doctor`, on hosts with their own
 //! networks.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)] // A failed check panics.
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // A failed check panics.
 
 use std::io::{BufRead, BufReader};
 use std::net::{Ipv4Addr, TcpListener, UdpSocket};

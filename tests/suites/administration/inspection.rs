@@ -1,5 +1,5 @@
 //! `lunfs debug area`, `lunfs status` and `lunfs events` on a device: the cluster as the disk alone shows it.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)] // A failed check panics.
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // A failed check panics.
 
 use std::ffi::OsStr;
 use std::fs::File;

@@ -1,5 +1,5 @@
 //! Tests the daemon's messages to the systemd journal, and that a stalled log reader does not block the daemon.
-#![allow(clippy::unwrap_used, missing_docs)] // A failed check panics.
+#![allow(clippy::unwrap_used)] // A failed check panics.
 
 use std::os::unix::net::UnixDatagram;
 use std::time::Duration;

@@ -1,5 +1,5 @@
 //! `-o metrics=`, the status page in a browser, Prometheus, and the commands that watch a volume.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)] // A failed check panics.
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // A failed check panics.
 
 mod browser;
 mod faults;

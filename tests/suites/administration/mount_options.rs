@@ -1,6 +1,6 @@
 //! Tests the effects of mount options: `suiddir`, synchronous mounts, `commit=`, `data=writeback`, `norecovery`, atime,
 //! remounts, and the flags that go to the kernel.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)] // A failed check panics.
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // A failed check panics.
 
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;

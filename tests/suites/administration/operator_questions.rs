@@ -1,5 +1,5 @@
 //! The guards and the answers that an operator relies on, as shell scripts: alerts, history, locks and bug reports.
-#![allow(clippy::unwrap_used, missing_docs)] // A failed check panics.
+#![allow(clippy::unwrap_used)] // A failed check panics.
 
 use std::process::Command;
 

@@ -1,5 +1,5 @@
 //! `lunfs uuid` on snapshots and on unmounted volumes.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)] // A failed check panics.
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // A failed check panics.
 
 use std::fs;
 use std::os::unix::fs::FileExt;

@@ -1,6 +1,6 @@
 //! Tests invalid uses of mkfs, mount, umount and debug. Each prints one line that names the error, has the right exit
 //! status, and changes nothing.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)] // A failed check panics.
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // A failed check panics.
 
 use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::Path;

@@ -1,5 +1,5 @@
 //! `lunfs csi` over its sockets, on real mounts and without Kubernetes. `tests/kubernetes/run` runs it in a cluster.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)] // A failed check panics.
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // A failed check panics.
 
 mod access;
 mod busy;

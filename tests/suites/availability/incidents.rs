@@ -1,5 +1,5 @@
 //! Incidents on simulated machines stay small and heal without an operator; see `tests/machines/incidents`.
-#![allow(clippy::unwrap_used, missing_docs)] // A failed check panics.
+#![allow(clippy::unwrap_used)] // A failed check panics.
 
 use std::process::Command;
 

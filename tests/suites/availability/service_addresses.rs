@@ -1,5 +1,5 @@
 //! Floating addresses: the host's own configuration, restarts and losses of links, and the clients' connections.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)] // A failed check panics.
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // A failed check panics.
 
 use std::fs::Permissions;
 use std::io::Read;

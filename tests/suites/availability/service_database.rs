@@ -1,5 +1,5 @@
 //! The set-up of `docs/manual/database.md`, with Debian's PostgreSQL units under real systemd managers.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)] // A failed check panics.
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // A failed check panics.
 
 use std::collections::BTreeSet;
 use std::io::{Read, Write};

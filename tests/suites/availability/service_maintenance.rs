@@ -1,5 +1,5 @@
 //! `lunfs service unmanage` and `manage`, under real systemd managers.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)] // A failed check panics.
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // A failed check panics.
 
 use lunfs_tests::command::until;
 use lunfs_tests::services::{WAIT_MAX, signal};

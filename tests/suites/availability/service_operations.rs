@@ -1,5 +1,5 @@
 //! Operating services after their creation: files of definitions, edits, start order and standby.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)] // A failed check panics.
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // A failed check panics.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 

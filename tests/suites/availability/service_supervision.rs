@@ -1,5 +1,5 @@
 //! The supervision of services that are commands: their processes, the order of a stop, and their options.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)] // A failed check panics.
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // A failed check panics.
 
 use std::fs::Permissions;
 use std::os::unix::fs::PermissionsExt;

@@ -1,5 +1,5 @@
 //! Services that are systemd units, under real systemd managers.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)] // A failed check panics.
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // A failed check panics.
 
 use std::os::unix::fs::symlink;
 

@@ -1,5 +1,5 @@
 //! `lunfs service` on real mounts, each in a network namespace of its own.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)] // A failed check panics.
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // A failed check panics.
 
 use std::collections::BTreeSet;
 use std::fs::{File, Permissions};

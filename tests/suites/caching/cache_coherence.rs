@@ -1,7 +1,7 @@
 //! Readers with warm caches never see less than a writer on another node has completed.
 //!
 //! `LUNFS_COUNTER_SECONDS` sets the duration of each test; 50 makes ten minutes in total.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)] // A failed check panics.
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // A failed check panics.
 
 use std::time::Duration;
 

@@ -1,7 +1,7 @@
 //! Each step of the cache coherence protocol is needed: a scenario that passes shows stale data without it.
 //!
 //! `LUNFS_MUTANT` switches steps off in a daemon with debug assertions (`fuse-mount/src/mutants.rs`).
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)] // A failed check panics.
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // A failed check panics.
 
 use std::fs::{File, Permissions};
 use std::os::unix::fs::{FileExt, PermissionsExt};

@@ -1,6 +1,6 @@
 //! Tests that concurrent operations of several nodes on the same names and files are linearizable: no result is stale,
 //! and no change is lost.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)] // A failed check panics.
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // A failed check panics.
 
 use std::fs::{File, Permissions};
 use std::io::ErrorKind;

@@ -1,5 +1,5 @@
 //! After a lock grant, open(2) or fstat(2), every call that uses the kernel's `i_size` sees the end of the file.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)] // A failed check panics.
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // A failed check panics.
 
 use std::fs::File;
 use std::io::{Read, Seek, SeekFrom, Write};

@@ -1,6 +1,6 @@
 //! The kernel's caches on a default mount with a second node: warm calls do not reach the daemon, and a failed node
 //! serves nothing stale from them.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)] // A failed check panics.
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // A failed check panics.
 
 use std::fs::{self, File};
 use std::io::{BufRead, BufReader, ErrorKind, Lines, Read, Write};

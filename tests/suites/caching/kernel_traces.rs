@@ -1,5 +1,5 @@
 //! The running kernel sends the same requests as the simulation's model of it: both must match `tests/sim/traces.txt`.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)] // A failed check panics.
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // A failed check panics.
 
 #[path = "../../sim/src/fuse/trace_table.rs"]
 mod trace_table;

@@ -1,6 +1,6 @@
 //! Tests each FUSE notification against the running kernel, and also the interruption of waiting processes and the
 //! resending of requests.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)] // A failed check panics.
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // A failed check panics.
 #![allow(clippy::cast_possible_truncation)] // Sizes here are small.
 
 use std::io::Read;

@@ -1,6 +1,6 @@
 //! Tests the permissions and data of an open file after a peer has changed it. The local kernel still has the old
 //! attributes.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)] // A failed check panics.
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // A failed check panics.
 
 use std::fs::{File, OpenOptions, Permissions};
 use std::io::{BufRead, BufReader, Lines, Write};

@@ -1,5 +1,5 @@
 //! Requests that hold locked pages do not deadlock with demotions or a freeze. The oracle is [`Mounts::watch`].
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)] // A failed check panics.
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // A failed check panics.
 
 use std::fs::{self, File};
 use std::io::{self, BufRead, BufReader, ErrorKind};

@@ -1,6 +1,6 @@
 //! Descriptors that write through the page cache give the same results as direct ones. Kernels before Linux 6.12 need
 //! them for mappings, and `rdwr=cached` selects them on later ones.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)] // A failed check panics.
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // A failed check panics.
 
 use std::fs::{File, FileTimes};
 use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};

@@ -1,6 +1,6 @@
 //! Creates, lists, stats and removes very many files in one directory, in bounded memory. Readdir returns each name
 //! exactly once, also while other files are created and removed.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)] // A failed check panics.
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // A failed check panics.
 
 use std::collections::HashSet;
 use std::fs::File;

@@ -1,5 +1,5 @@
 //! Big files, sparse files, and a volume filled to its last block.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)] // A failed check panics.
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // A failed check panics.
 #![allow(clippy::cast_possible_truncation)] // Lengths in tests are far below any limit.
 
 use std::fs::File;

@@ -1,5 +1,5 @@
 //! Directory quotas on default mounts: several nodes, kills, fsck, and other implementations of GFS2.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)] // A failed check panics.
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // A failed check panics.
 
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::Path;

@@ -1,5 +1,5 @@
 //! `lunfs grow`, and other commands that work on a volume whether or not it is mounted.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)] // A failed check panics.
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // A failed check panics.
 
 use std::ffi::OsStr;
 use std::fs::OpenOptions;

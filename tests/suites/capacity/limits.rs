@@ -1,6 +1,6 @@
 //! Tests every kind of operation on a full volume, and at a user's or group's quota limit. The errno is right, a
 //! refused operation changes nothing, operations that allocate nothing succeed, and removals free the space again.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)] // A failed check panics.
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // A failed check panics.
 
 use std::fs::Permissions;
 use std::ops::Range;

@@ -1,6 +1,6 @@
 //! Tests user and group quotas on real mounts: limits on every kind of growth, `lunfs quota` on mounts and on devices,
 //! killed daemons, and the result as `gfs2_edit` and `fsck.gfs2` read it.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)] // A failed check panics.
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // A failed check panics.
 
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;

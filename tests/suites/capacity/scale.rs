@@ -1,5 +1,5 @@
 //! Cached inodes cost bounded memory and no space, and large files block no stat. `tests/bench/scale` has full sizes.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)] // A failed check panics.
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // A failed check panics.
 
 use std::os::unix::fs::MetadataExt;
 use std::time::Duration;

@@ -1,6 +1,6 @@
 //! Tests fstrim(8) and `-o discard` on image files and block devices. Free blocks are discarded, and used blocks keep
 //! their data.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)] // A failed check panics.
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // A failed check panics.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;

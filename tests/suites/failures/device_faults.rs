@@ -1,5 +1,5 @@
 //! Device errors by class, on real mounts: bad sectors, path outages, and writeback errors below a loop device.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)] // A failed check panics.
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // A failed check panics.
 
 use std::fs::File;
 use std::io::Read;

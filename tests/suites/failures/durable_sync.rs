@@ -1,5 +1,5 @@
 //! sync(2), syncfs(2), umount(2) and `lunfs sync` make changes survive the death of the daemon.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)] // A failed check panics.
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // A failed check panics.
 
 mod safeguards;
 

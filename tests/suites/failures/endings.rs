@@ -1,6 +1,6 @@
 //! Tests the ways in which a mount ends, other than umount and SIGKILL: a signal, a forced unmount, the shutdown ioctl
 //! and a failed device.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)] // A failed check panics.
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // A failed check panics.
 
 use std::fs::{self, File};
 use std::io::Write;

@@ -1,6 +1,6 @@
 //! Tests the guardian. When a daemon dies or hangs, its kernel serves no cached data after a peer has changed the
 //! files, and a new daemon takes over the mount automatically.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)] // A failed check panics.
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // A failed check panics.
 
 use std::fs::{File, FileTimes};
 use std::io::{BufRead, BufReader};

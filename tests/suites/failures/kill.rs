@@ -1,5 +1,5 @@
 //! Kills the daemon at random moments under a mixed load. All data that fsync has acknowledged must survive each kill.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)] // A failed check panics.
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // A failed check panics.
 
 use lunfs_tests::load::{Load, Rules, check_recovered, create_skeleton, read_found};
 use lunfs_tests::mount::{Mount, detach};

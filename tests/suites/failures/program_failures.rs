@@ -2,7 +2,7 @@
 //! that was acknowledged to it, or gets errors until it is restarted; no operator steps in.
 //!
 //! `LUNFS_SEED` selects the faults, and `LUNFS_FAULTS` sets their number.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)] // A failed check panics.
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // A failed check panics.
 
 mod cluster;
 mod records;

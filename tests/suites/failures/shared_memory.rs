@@ -2,7 +2,7 @@
 //! every synced commit. Its programs are restarted after an error; no operator steps in.
 //!
 //! `LUNFS_SEED` selects the failures, and `LUNFS_PEER_FAILURES` sets their number.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)] // A failed check panics.
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // A failed check panics.
 
 use std::path::{Path, PathBuf};
 use std::process::Child;

@@ -1,5 +1,5 @@
 //! A mount outlives its daemon: after a crash, after an eviction, and through `lunfs restart`.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)] // A failed check panics.
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // A failed check panics.
 
 use std::fs::{self, File};
 use std::io::{BufRead, BufReader, Write};

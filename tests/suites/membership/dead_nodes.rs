@@ -1,6 +1,6 @@
 //! Tests the failure of a node on another machine that cannot be fenced. Processes that wait for its locks can be
 //! killed, status names the remedy, and recovery starts once an operator confirms that the node is dead.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)] // A failed check panics.
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // A failed check panics.
 
 use std::ffi::OsStr;
 use std::os::unix::process::ExitStatusExt;

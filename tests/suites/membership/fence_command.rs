@@ -1,5 +1,5 @@
 //! `lunfs fence`: the policy on the volume, and agents and watchdogs in mounts.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)] // A failed check panics.
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // A failed check panics.
 
 mod machines;
 mod mock_watchdog;

@@ -1,5 +1,5 @@
 //! `lunfs key`: rotation under load, after interruptions, and beside a released node.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)] // A failed check panics.
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // A failed check panics.
 
 use std::fs::{self, File};
 use std::io::{Read, Write};

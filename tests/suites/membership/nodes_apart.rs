@@ -1,6 +1,6 @@
 //! Tests nodes that lose their disk or their network for a while. The peers continue, no node serves stale data, and
 //! the affected node rejoins automatically.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)] // A failed check panics.
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // A failed check panics.
 
 use std::ffi::OsStr;
 use std::fs::{File, Permissions};

@@ -1,5 +1,5 @@
 //! Sixteen nodes on one image: all of them work, and then read little while idle.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)] // A failed check panics.
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // A failed check panics.
 
 use std::fs::OpenOptions;
 use std::io::Write;

@@ -1,5 +1,5 @@
 //! A mount never mistakes a snapshot or a rolled-back disk for its volume, although both have the volume's UUID.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)] // A failed check panics.
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // A failed check panics.
 
 use std::fs::{self, File};
 use std::os::unix::fs::MetadataExt;

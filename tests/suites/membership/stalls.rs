@@ -1,5 +1,5 @@
 //! Pauses and disk stalls with default options, on nodes that cannot fence each other.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)] // A failed check panics.
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // A failed check panics.
 
 use std::io::{BufRead, BufReader, Write};
 use std::path::Path;

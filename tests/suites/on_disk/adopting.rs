@@ -1,6 +1,6 @@
 //! Tests `lunfs adopt`, which makes a volume of kernel GFS2 mountable by several lunfs nodes, and `lunfs release`,
 //! which reverses that.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)] // A failed check panics.
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // A failed check panics.
 
 use std::ffi::OsStr;
 use std::path::Path;

@@ -1,6 +1,6 @@
 //! Tests what the tools of GFS2 and wipefs(8) can do to a volume from a machine that does not see its nodes: the in-use
 //! mark, the checksums after `fsck.gfs2`, and an erased superblock.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)] // A failed check panics.
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // A failed check panics.
 
 use std::fs::File;
 use std::io::Write;

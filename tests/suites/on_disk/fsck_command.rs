@@ -1,5 +1,5 @@
 //! `fsck.lunfs` as operators and fsck(8) use it. `repair` tests the repairs themselves.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)] // A failed check panics.
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // A failed check panics.
 
 use std::fs::{self, File};
 use std::io::Write;

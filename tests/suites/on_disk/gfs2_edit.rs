@@ -1,6 +1,6 @@
 //! Compares the output of stat, lsattr and getfattr on a mount with the on-disk fields that `gfs2_edit` prints: modes,
 //! owners, times, sizes, flags, extended attributes and ACLs. The suite `quotas` covers the quota file.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)] // A failed check panics.
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // A failed check panics.
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt;

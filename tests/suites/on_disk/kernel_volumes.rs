@@ -1,6 +1,6 @@
 //! Mounts volumes that kernel GFS2 wrote, some of them up to a crash. Each has all fsynced files and the same tree as
 //! after the kernel's own replay, and passes `fsck.gfs2` afterwards.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)] // A failed check panics.
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // A failed check panics.
 
 use std::path::{Path, PathBuf};
 

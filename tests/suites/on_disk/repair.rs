@@ -2,7 +2,7 @@
 //!
 //! `LUNFS_REPAIRED=500` runs 500 random cases; `LUNFS_SEED=7` runs one. `LUNFS_COMPARED=100` compares 100 cases with
 //! `fsck.gfs2 -y`.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)] // A failed check panics.
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // A failed check panics.
 #![allow(clippy::cast_possible_truncation, clippy::cast_possible_wrap, clippy::cast_sign_loss)]
 
 // The volumes and corruptions of the checker's tests.

@@ -1,5 +1,5 @@
 //! `lunfs scrub` on real mounts: no false alarms, findings by path, and no obstruction of other work.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)] // A failed check panics.
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // A failed check panics.
 
 use std::collections::BTreeSet;
 use std::ffi::OsStr;
@@ -11,8 +11,8 @@ use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use fs_core::addr::BlockAddr;
 use fs_core::format::meta;
+use fs_core::types::addr::BlockAddr;
 use lunfs_tests::command::{Outcome, bash, run, until};
 use lunfs_tests::detached::Detached;
 use lunfs_tests::mount::Mount;

@@ -1,5 +1,5 @@
 //! Asynchronous direct I/O on a shared mount.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)] // A failed check panics.
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // A failed check panics.
 
 use std::fs::{File, Permissions};
 use std::io::{self, Write};
@@ -12,9 +12,8 @@ use std::sync::mpsc;
 use std::thread::Scope;
 use std::time::Duration;
 
-use fuse_mount::control::ExtendedCommand;
-use fuse_mount::control::activity::Activity;
-use fuse_mount::control::client::Daemon;
+use control::ExtendedCommand;
+use control::activity::Activity;
 use lunfs_tests::command::{run, until};
 use lunfs_tests::mapping::Mapping;
 use lunfs_tests::mount::Mount;
@@ -22,6 +21,7 @@ use lunfs_tests::mounts::Mounts;
 use lunfs_tests::nodes::Io;
 use lunfs_tests::watchdog::Watchdog;
 use lunfs_tests::{aio, data, direct, need};
+use mounts::client::Daemon;
 
 const BLOCK: usize = 4096;
 const MIB: usize = 1 << 20;

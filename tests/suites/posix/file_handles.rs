@@ -1,6 +1,6 @@
 //! Tests file handles (NFS, `open_by_handle_at`). A handle outlives the mount, and the handle of a deleted file stays
 //! stale.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)] // A failed check panics.
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // A failed check panics.
 
 use std::ffi::OsStr;
 use std::path::Path;

@@ -1,5 +1,5 @@
 //! Tests flock(2) and fcntl(2) locks across nodes.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)] // A failed check panics.
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // A failed check panics.
 
 use std::fs::File;
 use std::io::{BufRead, BufReader};

@@ -1,6 +1,6 @@
 //! Tests allocating, zeroing, punching and copying ranges of files on a real mount. The same calls on ext4 give the
 //! expected results.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)] // A failed check panics.
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // A failed check panics.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;

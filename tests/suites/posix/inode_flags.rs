@@ -1,6 +1,6 @@
 //! Tests inode flags (chattr, lsattr) and the label ioctls on a real mount. The same calls on ext4 show which
 //! operations a flag must forbid.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)] // A failed check panics.
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // A failed check panics.
 
 use std::path::Path;
 

@@ -1,6 +1,6 @@
 //! Linux calls that containers and ordinary programs rely on: `O_TMPFILE`, whiteouts, idmapped mounts, and locks that
 //! end with close(2).
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)] // A failed check panics.
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // A failed check panics.
 #![allow(unsafe_code)] // rustix has neither OFD locks nor mount_setattr.
 
 use std::fs::{self, File, Permissions};

@@ -1,6 +1,6 @@
 //! Runs every operation once on a real mount, and copies real trees onto it. The tree is the same after a remount, and
 //! the volume passes `fsck.gfs2`. Covers volumes of lunfs and of `mkfs.gfs2`, every block size, and .vhdx images.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)] // A failed check panics.
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // A failed check panics.
 
 use std::path::{Path, PathBuf};
 

@@ -1,5 +1,5 @@
 //! Runs the POSIX conformance suite pjdfstest on ext4 and on lunfs, and requires the same results.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)] // A failed check panics.
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // A failed check panics.
 
 use std::collections::BTreeMap;
 

@@ -4,7 +4,7 @@
 //!
 //! `LUNFS_MOUNT_SEQUENCES` sets the number of sequences, and `LUNFS_SEED` the first seed. A failure prints the command
 //! that repeats it, and the shortest sequence that was found to fail.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)] // A failed check panics.
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // A failed check panics.
 
 mod nodes;
 mod run;

@@ -1,5 +1,5 @@
 //! Tests that a change of content clears setuid, setgid and file capabilities in the same cases as on ext4.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)] // A failed check panics.
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // A failed check panics.
 
 use std::fs::Permissions;
 use std::os::unix::fs::PermissionsExt;

@@ -1,6 +1,6 @@
 //! Checks that each guarantee in docs/semantics.md names an existing test, and tests the guarantees that no other suite
 //! covers.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)] // A failed check panics.
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // A failed check panics.
 
 use std::fs::File;
 use std::path::{Path, PathBuf};

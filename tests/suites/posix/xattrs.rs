@@ -1,6 +1,6 @@
 //! Tests extended attributes and ACLs on a real mount, with the usual tools. Where ext4 has the same feature, the same
 //! commands run on it and must give the same output.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)] // A failed check panics.
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // A failed check panics.
 
 use std::path::{Path, PathBuf};
 

@@ -1,6 +1,6 @@
 //! The direction of imports between the top-level modules of a crate, and between the files of fs-core and
 //! `coherence`.
-#![allow(clippy::unwrap_used, missing_docs)] // A failed check panics.
+#![allow(clippy::unwrap_used)] // A failed check panics.
 
 mod files;
 
@@ -35,12 +35,6 @@ fn roots(source: &str, depth: usize) -> BTreeSet<String> {
     roots
 }
 
-/// The text of a file, without its re-export of released names, which no other code uses.
-fn source_of(path: &Path) -> String {
-    let text = std::fs::read_to_string(path).unwrap();
-    text.split_inclusive('\n').filter(|line| !line.starts_with("pub use crate::compat::")).collect()
-}
-
 fn collect(path: &Path, depth: usize, found: &mut BTreeSet<String>) {
     let name = path.file_name().unwrap().to_str().unwrap().trim_end_matches(".rs");
     if name == "tests" || name.ends_with("_test") || name.starts_with("test_") {
@@ -49,7 +43,7 @@ fn collect(path: &Path, depth: usize, found: &mut BTreeSet<String>) {
     if path.is_dir() {
         path.read_dir().unwrap().for_each(|entry| collect(&entry.unwrap().path(), depth + 1, found));
     } else {
-        found.extend(roots(&source_of(path), depth - usize::from(name == "mod")));
+        found.extend(roots(&std::fs::read_to_string(path).unwrap(), depth - usize::from(name == "mod")));
     }
 }
 

@@ -1,6 +1,6 @@
 //! Tests the harness for several nodes (`tests/src/nodes`): its hosts, network cuts, disk faults and signals, and that
 //! it leaves nothing behind.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)] // A failed check panics.
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // A failed check panics.
 
 use std::fs::File;
 use std::io::{ErrorKind, Read, Write};

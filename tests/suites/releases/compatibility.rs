@@ -1,6 +1,6 @@
 //! Tests compatibility with earlier releases: volumes that they wrote, mixed clusters, and an upgrade while mounted.
 //! The tests named `baseline_*` run releases older than the newest, and belong to the soak.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)] // A failed check panics.
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // A failed check panics.
 
 use std::fs::File;
 use std::io::{Seek, Write};

@@ -1,6 +1,6 @@
 //! Tests `lunfs install`, and then mount(8), umount(8) and fstab. Each test runs in a private mount namespace over
 //! copies of the system's directories, so the host does not change.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)] // A failed check panics.
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // A failed check panics.
 
 use lunfs_tests::installed::in_a_copy_of_the_system;
 use lunfs_tests::need;

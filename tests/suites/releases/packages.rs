@@ -1,5 +1,5 @@
 //! The packages that `packaging/build` makes, and the Pacemaker agent. Nothing is installed on this machine.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)] // A failed check panics.
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // A failed check panics.
 
 use std::process::Command;
 

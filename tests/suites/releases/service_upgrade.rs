@@ -1,5 +1,5 @@
 //! Tests the services of late 0.1.0: definitions that it stored, and a cluster of it and the current code.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)] // A failed check panics.
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // A failed check panics.
 
 use std::ffi::OsStr;
 use std::path::Path;

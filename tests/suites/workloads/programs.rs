@@ -3,7 +3,7 @@
 //!
 //! The mount is a default one, with a second node present; fsx and fio also have a short pass with `-o single`. Each
 //! test also runs on ext4 (`LUNFS_TEST_FS=ext4`), which shows whether a failure is the test's own fault.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)] // A failed check panics.
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // A failed check panics.
 #![allow(clippy::cast_possible_truncation)] // Numbers here are small.
 
 mod archives;

@@ -1,6 +1,6 @@
 //! Counts the calls to a peer that one system call makes in a served directory, and checks that the permission checks
 //! which make none still follow the peer's changes.
-#![allow(clippy::unwrap_used, missing_docs)] // A failed check panics.
+#![allow(clippy::unwrap_used)] // A failed check panics.
 
 use std::ffi::OsStr;
 use std::path::Path;

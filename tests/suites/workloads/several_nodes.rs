@@ -1,6 +1,6 @@
 //! Tests the guarantees for programs on different nodes that use the same files concurrently. Each node is a mount of
 //! one volume with its own daemon, as on separate machines.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)] // A failed check panics.
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // A failed check panics.
 
 use std::fs::{File, OpenOptions};
 use std::io::{ErrorKind, IoSlice, Read, Seek, SeekFrom, Write};

@@ -1,5 +1,5 @@
 //! Runs a mixed load on several nodes at once, with and without node failures.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)] // A failed check panics.
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // A failed check panics.
 
 use std::fs::File;
 use std::io::ErrorKind;

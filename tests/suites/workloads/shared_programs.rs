@@ -1,6 +1,6 @@
 //! Runs programs written for one machine on several nodes at once. Their fcntl(2) locks and lock files apply on all
 //! nodes.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)] // A failed check panics.
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // A failed check panics.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;

@@ -7,9 +7,8 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use fuse_mount::control::ExtendedCommand;
-use fuse_mount::control::activity::Activity;
-use fuse_mount::control::client::Daemon;
+use control::ExtendedCommand;
+use control::activity::Activity;
 use lunfs_tests::command::until;
 use lunfs_tests::detached::{daemon_at, wait_for_successor};
 use lunfs_tests::mount::{detach, process_state};
@@ -17,6 +16,7 @@ use lunfs_tests::mounts::Mounts;
 use lunfs_tests::need;
 use lunfs_tests::nodes::Cut;
 use lunfs_tests::watchdog::Watchdog;
+use mounts::client::Daemon;
 
 const NODES: usize = 3;
 const ALL: [usize; NODES] = [0, 1, 2];

@@ -15,7 +15,6 @@ impl AcceptedKeys {
     }
 }
 
-#[doc(hidden)]
 impl Mesh {
     /// Dials with `current` from now on, and accepts it and `other`. Connections that were made with any other key are
     /// closed; their streams resume on the next connection.

@@ -2,11 +2,11 @@
 
 use std::io::Write;
 
-use fs_core::addr::BlockAddr;
 use fs_core::blocks::Blocks;
 use fs_core::error::CorruptKind;
 use fs_core::format::meta::BlockKind;
 use fs_core::format::rgrp::{BlockState, RgrpHeader, RgrpLocation};
+use fs_core::types::addr::BlockAddr;
 use inspect::volume::Volume;
 
 use super::Inspector;

@@ -3,7 +3,6 @@
 use std::io::Write;
 
 use anyhow::bail;
-use fs_core::addr::BlockAddr;
 use fs_core::blocks::{BlockImage, Blocks};
 use fs_core::format::dirent::{self, LEAF_HEADER_BYTES, Leaf, RawLeaf};
 use fs_core::format::indirect::{self, FIRST_IN_INDIRECT};
@@ -12,11 +11,11 @@ use fs_core::format::rgrp::{BlockState, RgrpLocation};
 use fs_core::format::superblock::Superblock;
 use fs_core::format::system_files::RawQuotaChange;
 use fs_core::format::xattr::RawXattrHeader;
+use fs_core::types::addr::BlockAddr;
 use zerocopy::FromBytes;
 
-use super::Inspector;
 use super::bitmap::state_name;
-use super::{dinode, directory, hex, journal, rgrp, sb};
+use super::{Inspector, dinode, directory, hex, journal, rgrp, sb};
 use crate::output::{Explained, Worded, escape};
 
 impl<W: Write> Inspector<'_, W> {
@@ -130,7 +129,7 @@ impl<W: Write> Inspector<'_, W> {
 
     fn dinode_block(&mut self, addr: BlockAddr, image: &BlockImage) -> anyhow::Result<()> {
         dinode::fields(self.out, image)?;
-        let Some(ino) = fs_core::addr::InodeNo::new(addr.0) else { return Ok(()) };
+        let Some(ino) = fs_core::types::addr::InodeNo::new(addr.0) else { return Ok(()) };
         if let Err(problem) = fs_core::format::dinode::Dinode::parse(ino, image, self.volume.blocks.block_size()) {
             self.volume.blocks.note(problem);
         }

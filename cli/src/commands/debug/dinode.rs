@@ -2,11 +2,11 @@
 
 use std::io::Write;
 
-use fs_core::addr::InodeNo;
-use fs_core::attr::{FileKind, Timestamp};
 use fs_core::blocks::{BlockImage, Blocks};
 use fs_core::format::dinode::{self, Dinode, RawDinode, flags};
 use fs_core::format::meta::BlockKind;
+use fs_core::types::addr::InodeNo;
+use fs_core::types::attr::{FileKind, Timestamp};
 use inspect::text::date;
 use inspect::volume::tree::Tree;
 use zerocopy::FromBytes;

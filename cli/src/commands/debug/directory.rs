@@ -5,12 +5,12 @@ use std::io::Write;
 use std::os::unix::ffi::OsStrExt;
 
 use anyhow::{Context, bail};
-use fs_core::addr::{BlockAddr, InodeNo};
-use fs_core::attr::FileKind;
 use fs_core::dir;
 use fs_core::error::CorruptKind;
 use fs_core::format::dinode::{DIR_DEPTH_MAX, Dinode};
 use fs_core::format::dirent::{Dirents, Leaf};
+use fs_core::types::addr::{BlockAddr, InodeNo};
+use fs_core::types::attr::FileKind;
 use inspect::volume::DeviceBlocks;
 use inspect::volume::directory::{EntryBlock, EntryBlocks};
 

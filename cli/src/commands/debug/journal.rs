@@ -4,8 +4,6 @@ use std::io::Write;
 use std::ops::Range;
 
 use block::device::IoBuf;
-use fs_core::addr::BlockAddr;
-use fs_core::attr::Timestamp;
 use fs_core::blocks::Blocks;
 use fs_core::error::{CorruptKind, FsError};
 use fs_core::format::log::{self, DESCRIPTOR_BYTES, DescriptorKind, LogHeader, RawLogDescriptor, RawLogHeader, flags};
@@ -13,6 +11,8 @@ use fs_core::format::meta;
 use fs_core::journal::extents::JournalMap;
 use fs_core::journal::head;
 use fs_core::journal::owner::Owner;
+use fs_core::types::addr::BlockAddr;
+use fs_core::types::attr::Timestamp;
 use inspect::text::date;
 use zerocopy::FromBytes;
 

@@ -27,7 +27,7 @@ use std::sync::Arc;
 use ::block::device::BlockDevice;
 use anyhow::{Context, bail};
 use clap::{Args, Subcommand};
-use fs_core::addr::{BlockAddr, InodeNo};
+use fs_core::types::addr::{BlockAddr, InodeNo};
 use inspect::device;
 use inspect::volume::Volume;
 

@@ -4,10 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write;
 use std::sync::{Mutex, PoisonError};
 
-use fs_core::addr::{BlockAddr, InodeNo};
 use fs_core::check::report::{Role, Watch};
 use fs_core::check::rule::Finding;
 use fs_core::check::{self, Options};
+use fs_core::types::addr::{BlockAddr, InodeNo};
 use inspect::volume::processors;
 
 use super::Inspector;
@@ -94,6 +94,5 @@ const fn role_name(role: Role) -> &'static str {
         Role::XattrIndirect => "xattr indirect",
         Role::Xattr => "xattr",
         Role::XattrValue => "xattr value",
-        _ => "other",
     }
 }

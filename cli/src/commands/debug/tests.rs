@@ -1,13 +1,12 @@
 //! Tests the subcommands of `lunfs debug` on consistent and corrupt volumes.
 
-use std::sync::Arc;
-use std::sync::OnceLock;
+use std::sync::{Arc, OnceLock};
 
 use ::block::device::{BlockDevice, Durability, IoBuf};
 use ::block::mem::MemDevice;
-use fs_core::attr::{Caller, WriteFlags};
 use fs_core::format::block_size::BlockSize;
 use fs_core::fs::{Fs, MountOptions};
+use fs_core::types::attr::{Caller, WriteFlags};
 use fuse_mount::daemon::clock::Clock;
 use serde_json::Value;
 
@@ -42,7 +41,7 @@ async fn make_sample() -> Sample {
     let options =
         mkfs::options::Options { block_size, journals: Some(2), label: "sample".into(), ..Default::default() };
     let plan = mkfs::plan::Plan::new(SIZE_BYTES, &device.geometry(), &options).unwrap();
-    let identity = mkfs::options::Identity::new(None, fs_core::attr::Timestamp { sec: 1_700_000_000, nsec: 5 });
+    let identity = mkfs::options::Identity::new(None, fs_core::types::attr::Timestamp { sec: 1_700_000_000, nsec: 5 });
     mkfs::format(&*device, &plan, &identity, false, &|_| ()).await.unwrap();
 
     let fs = Fs::mount(Arc::clone(&device), MountOptions::default(), Arc::new(Clock)).await.unwrap();

@@ -7,8 +7,8 @@ use std::process::ExitCode;
 
 use ::fsck::report::{Action, Problem, Risk, Severity};
 use ::fsck::{Check, Error, Plan, Volume};
-use fs_core::addr::InodeNo;
 use fs_core::check::report::Report as Totals;
+use fs_core::types::addr::InodeNo;
 use serde_json::{Value, json};
 
 use super::terminal::Terminal;

@@ -13,8 +13,8 @@ use block::probe;
 use block::vhdx::VhdxKind;
 use clap::Args;
 use fuse_mount::error::MountError;
-use fuse_mount::share::refuse_if_used;
 use inspect::image::{Header, validate, write};
+use node::linux::refuse_if_used;
 
 use crate::commands::mkfs::target::Target;
 use crate::commands::mkfs::{existing_data, may_overwrite};

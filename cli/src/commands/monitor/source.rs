@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use anyhow::{anyhow, bail};
-use fuse_mount::control::activity::{Activity, Contention};
-use fuse_mount::control::faults::Faults;
-use fuse_mount::control::quotas::QuotaUsage;
-use fuse_mount::control::roster::Roster;
-use fuse_mount::control::symptoms::Symptoms;
-use fuse_mount::control::usage::Usage;
+use control::activity::{Activity, Contention};
+use control::faults::Faults;
+use control::quotas::QuotaUsage;
+use control::roster::Roster;
+use control::symptoms::Symptoms;
+use control::usage::Usage;
 use fuse_mount::mount::{mountinfo, target};
 use inspect::health::{faults, view};
 use monitor::{Event, Source, Space, Status};

@@ -9,8 +9,8 @@ use fs_core::check::report::Watch;
 use fs_core::check::rule::{Finding, Rule, Severity};
 use fs_core::check::{self, Options};
 use fs_core::quota::{QuotaId, SetQuota, request_recount};
-use fuse_mount::offline::{self, Access};
 use inspect::volume::processors;
+use node::admin::offline::{self, Access};
 
 use super::source::{Source, locate, with_device};
 use super::{directories, kind_name};

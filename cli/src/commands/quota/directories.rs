@@ -9,11 +9,11 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Component, Path, PathBuf};
 
 use anyhow::{Context, bail};
-use fs_core::addr::InodeNo;
-use fs_core::attr::FileKind;
 use fs_core::error::FsError;
 use fs_core::fs::Fs;
 use fs_core::quota::SetQuota;
+use fs_core::types::addr::InodeNo;
+use fs_core::types::attr::FileKind;
 use fuse_mount::quota::directory::{self, DirectoryQuota};
 use rustix::fs::{Mode, OFlags};
 use rustix::io::Errno;

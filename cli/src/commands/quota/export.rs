@@ -6,7 +6,7 @@ use std::process::ExitCode;
 
 use anyhow::ensure;
 use fs_core::quota::QuotaKind;
-use fuse_mount::offline::Access;
+use node::admin::offline::Access;
 
 use super::source::Source;
 use super::{directories, kind_name};

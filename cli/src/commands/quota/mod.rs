@@ -13,7 +13,7 @@ use std::process::ExitCode;
 use anyhow::Context;
 use clap::{Args, Subcommand};
 use fs_core::quota::{Quota, QuotaId, QuotaKind, QuotaMode, SetQuota};
-use fuse_mount::offline::Access;
+use node::admin::offline::Access;
 use support::units::size;
 
 use self::source::Source;

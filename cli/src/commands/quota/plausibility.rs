@@ -2,8 +2,8 @@
 
 use std::path::Path;
 
+use control::{Command, Journals};
 use fs_core::quota::QuotaKind;
-use fuse_mount::control::{Command, Journals};
 use mounts::client::Daemon;
 
 use super::source::Source;

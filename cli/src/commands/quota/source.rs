@@ -4,10 +4,10 @@ use std::io;
 use std::path::Path;
 
 use fs_core::quota::{Quota, QuotaId, QuotaKind, QuotaMode, SetQuota};
-use fuse_mount::offline::{Access, Offline};
 use fuse_mount::quota::{Mounted, Record, kind, mode, set};
 use mounts::registry::{Registered, State};
 use mounts::spec;
+use node::admin::offline::{Access, Offline};
 
 /// The way in which the command accesses a volume.
 pub(super) enum Source {

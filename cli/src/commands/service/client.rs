@@ -4,7 +4,7 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::Duration;
 
 use anyhow::bail;
-use fuse_mount::control::NodeState;
+use control::NodeState;
 use mounts::client::{ControlError, Daemon};
 use service::admin::{Overview, Plan};
 use service::catalog::Rejection;

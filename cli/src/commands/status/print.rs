@@ -4,11 +4,11 @@ use std::io::{self, Write};
 use std::path::Path;
 
 use cluster::area::survey::Survey;
-use fs_core::attr::Timestamp;
-use fuse_mount::control::faults::Faults;
-use fuse_mount::control::roster::{Offline, Roster};
-use fuse_mount::control::symptoms::{LastScrub, Memory};
-use fuse_mount::control::{Fencing, NodeState, NodeStatus, Nodes};
+use control::faults::Faults;
+use control::roster::{Offline, Roster};
+use control::symptoms::{LastScrub, Memory};
+use control::{Fencing, NodeState, NodeStatus, Nodes};
+use fs_core::types::attr::Timestamp;
 use inspect::cluster_area;
 use inspect::health::disk::DiskStatus;
 use inspect::health::mount::{Replies, assess, fencing_warnings, quota_warnings, state_words, unknown_node_warnings};

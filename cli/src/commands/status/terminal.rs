@@ -24,7 +24,6 @@ pub(super) fn wrap(text: &str, columns: usize) -> Vec<String> {
                     match part {
                         Part::Command(command) => lines.push(format!("{indent}  {command}")),
                         Part::Prose(prose) => fill(&mut lines, start + &prose, &indent, columns),
-                        _ => {}
                     }
                     start = indent.clone();
                 }

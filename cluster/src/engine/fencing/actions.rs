@@ -168,7 +168,6 @@ impl Engine {
 
     /// Whether this node has seen a heartbeat in the slot of `node` change.
     #[must_use]
-    #[doc(hidden)]
     pub fn has_seen_alive(&self, node: NodeId) -> bool {
         self.view.slot(node.slot).is_some_and(|view| view.advanced_at().is_some())
     }

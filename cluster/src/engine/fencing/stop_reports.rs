@@ -31,7 +31,6 @@ pub(crate) struct StopReports {
 
 impl StallProbe {
     /// Whether this is a query. The driver drops it while a service is left on this node.
-    #[doc(hidden)]
     #[must_use]
     pub fn is_stop_query(self) -> bool {
         self == QUERY
@@ -51,7 +50,6 @@ impl StopReports {
 
 impl Engine {
     /// Records that the lease gate is closed, and that no write of the filesystem or the register can reach the disk.
-    #[doc(hidden)]
     pub const fn note_writes_stopped(&mut self) {
         self.stop_reports.has_stopped = self.is_suspended;
     }

@@ -34,7 +34,6 @@ pub(crate) struct Continuity {
     is_reverted: bool,
 }
 
-#[doc(hidden)]
 impl Engine {
     /// Enables the check: the node leaves without another write if the disk lacks one of its marks, or `inherited`.
     /// `is_writer`: the mount is writable.

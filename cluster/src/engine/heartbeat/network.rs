@@ -130,14 +130,12 @@ impl Engine {
 
     /// The other members and the joining nodes, and whether each of them replies to pings.
     #[must_use]
-    #[doc(hidden)]
     pub fn contacts(&self, now: Tick) -> Vec<(Nonce, bool)> {
         let members = self.epoch.members.iter().map(|node| node.nonce).filter(|nonce| *nonce != self.nonce);
         members.chain(self.joining_peers()).map(|nonce| (nonce, self.is_reachable(nonce, now))).collect()
     }
 
     /// Replaces the addresses in the following heartbeats and join requests.
-    #[doc(hidden)]
     pub fn publish(&mut self, addresses: Vec<std::net::SocketAddrV6>) {
         self.config.person.addresses = addresses;
     }

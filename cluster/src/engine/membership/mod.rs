@@ -1,7 +1,6 @@
 //! Decides which nodes join, stay or are evicted, and agrees on each epoch.
 
 pub(super) mod join;
-#[doc(hidden)]
 pub mod partition;
 pub(super) mod paxos;
 pub(super) mod proposal;

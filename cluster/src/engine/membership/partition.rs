@@ -13,7 +13,6 @@ use crate::matrix;
 
 /// What this node must do because of a partition.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Isolation {
     /// Nothing.
     #[default]
@@ -40,7 +39,6 @@ pub(crate) struct Partition {
 impl Engine {
     /// What a partition requires of this node, as of the last renewal of the lease.
     #[must_use]
-    #[doc(hidden)]
     pub const fn isolation(&self) -> Isolation {
         self.partition.isolation
     }
@@ -77,7 +75,6 @@ impl Engine {
 
     /// Whether this host has no network link.
     #[must_use]
-    #[doc(hidden)]
     pub const fn lacks_link(&self) -> bool {
         self.tie_break.lacks_link
     }

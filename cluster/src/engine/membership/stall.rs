@@ -20,9 +20,6 @@ use crate::epoch::MEMBER_COUNT_MAX;
 use crate::id::{NodeId, Nonce, Span, Tick};
 use crate::times::{DeadAfter, Lease};
 
-#[doc(hidden)]
-pub use crate::compat::engine_stall::*;
-
 /// The maximum number of probes that wait for the driver. Further ones are dropped, as the network might drop them.
 const PROBES_MAX: usize = 4 * MEMBER_COUNT_MAX;
 
@@ -43,7 +40,6 @@ pub enum StallProbe {
 
 /// Inputs that early 0.1.0 did not have; see [`Engine::handle_stall`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum StallInput {
     /// Turns stall tolerance on; give it before any other input. Without it, all times derive from the lease.
     Enable,
@@ -52,10 +48,8 @@ pub enum StallInput {
     /// Whether this node runs services. They get more than the lease from the next heartbeat on.
     RunsServices(bool),
     /// Whether a network interface through which this node has reached its peers is up.
-    #[doc(hidden)]
     HasLink(bool),
     /// The node is about to leave.
-    #[doc(hidden)]
     Unmounting,
     /// Starts an attempt to keep the locks and the journal after an eviction. If [`Engine::may_resume`], the driver may
     /// give this instead of `Drained`, under the same conditions.
@@ -168,7 +162,6 @@ impl Engine {
     }
 
     /// Adds `fences` to the following heartbeats, or removes them.
-    #[doc(hidden)]
     pub const fn announce(&mut self, fences: Fences, is_set: bool) {
         let own = &mut self.config.person.fences.0;
         *own = if is_set { *own | fences.0 } else { *own & !fences.0 };

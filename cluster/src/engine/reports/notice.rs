@@ -12,7 +12,6 @@ const NOTICES_MAX: usize = 256;
 
 /// An event, as a node reports it to its driver.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Notice {
     /// For example `node_evicted`. docs/manual/monitoring.md lists the kinds.
     pub kind: String,
@@ -37,7 +36,6 @@ impl Notice {
     }
 }
 
-#[doc(hidden)]
 impl Engine {
     /// Takes the notices since the last call, oldest first.
     pub fn take_notices(&mut self) -> Vec<Notice> {

@@ -47,7 +47,6 @@ pub struct PeerStatus {
 impl Engine {
     /// The members of the current epoch, followed by its victims.
     #[must_use]
-    #[doc(hidden)]
     pub fn present(&self) -> Vec<PresentNode> {
         let describe = |node: NodeId| {
             let (descriptor, version) = if node.nonce == self.nonce {
@@ -73,7 +72,6 @@ impl Engine {
     /// The names of the members that run 0.1.0. That release writes no version, so a member counts as such until its
     /// version has been read.
     #[must_use]
-    #[doc(hidden)]
     pub fn older_members(&self) -> Vec<String> {
         let is_older = |it: &PresentNode| self.epoch.has(it.node) && !it.version.is_some_and(LunfsVersion::is_stated);
         let name = |it: PresentNode| if it.name.is_empty() { it.node.to_string() } else { it.name };

@@ -35,9 +35,7 @@ impl std::fmt::Debug for AgentSet {
 }
 
 /// Why an [`AgentSet`] has failed its checks.
-#[doc(hidden)]
 #[derive(Debug)]
-#[non_exhaustive]
 pub enum AgentRejection {
     /// The agent reports a running machine as off. Releases up to 0.3.0 accepted it.
     Ineffective(FenceError),
@@ -81,7 +79,6 @@ impl AgentSet {
     ///
     /// # Errors
     /// As [`Self::check`].
-    #[doc(hidden)]
     pub fn examine(&self) -> Result<CheckedAgents, AgentRejection> {
         let mut set = self.clone();
         set.common.program = process::locate(Path::new(&self.common.program)).map_err(unusable)?.into();
@@ -202,7 +199,6 @@ impl CheckedAgents {
     }
 
     /// Whether the agent is only as safe as the watchdog of the fenced machine.
-    #[doc(hidden)]
     #[must_use]
     pub const fn relies_on_watchdog(&self) -> bool {
         self.relies_on_watchdog
@@ -236,7 +232,6 @@ impl CheckedAgents {
     }
 
     /// Whether the machine of `target` is on; `None` if the agent fails. A saved or suspended guest counts as off.
-    #[doc(hidden)]
     #[must_use]
     pub fn is_on(&self, target: &Target) -> Option<bool> {
         let agent = self.of_target(target).ok()?;
@@ -251,7 +246,6 @@ impl CheckedAgents {
     ///
     /// # Errors
     /// As [`Self::fence`].
-    #[doc(hidden)]
     pub fn switch_off(&self, target: &Target) -> Result<bool, FenceError> {
         self.of_target(target)?.switch_off(target)
     }
@@ -260,7 +254,6 @@ impl CheckedAgents {
     ///
     /// # Errors
     /// The agent does not report the machine as off.
-    #[doc(hidden)]
     pub fn verify_off(&self, target: &Target) -> Result<(), FenceError> {
         self.of_target(target)?.verify_off(target)
     }
@@ -277,7 +270,6 @@ impl CheckedAgents {
     ///
     /// # Errors
     /// The same.
-    #[doc(hidden)]
     pub fn switch_on_node(&self, name: &str) -> Result<(), FenceError> {
         let agent = self.of_name(name)?;
         agent.expect_success("on", Some(&agent.plug_named(name))).map(drop)

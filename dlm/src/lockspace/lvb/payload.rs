@@ -27,7 +27,6 @@ pub(crate) struct Payloads {
 
 impl Lockspace {
     /// Announces support for payloads. Call it before the first epoch.
-    #[doc(hidden)]
     #[must_use]
     pub const fn with_payloads(mut self) -> Self {
         self.payloads.is_enabled = true;
@@ -35,7 +34,6 @@ impl Lockspace {
     }
 
     /// Whether every member has announced support for payloads.
-    #[doc(hidden)]
     #[must_use]
     pub fn all_take_payloads(&self) -> bool {
         self.payloads.is_enabled && self.is_settled() && self.peers.iter().all(|peer| peer.takes_payloads)
@@ -45,7 +43,6 @@ impl Lockspace {
     ///
     /// # Errors
     /// As [`Self::handle`].
-    #[doc(hidden)]
     pub fn handle_with_payload(&mut self, input: Input, payload: Option<Payload>) -> Result<(), Misuse> {
         if let (Input::Unlock { lock, .. } | Input::Convert { lock, .. }, Some(payload)) = (&input, payload) {
             self.payloads.passing = self.resource_held(self.me, *lock, Some(Mode::Exclusive)).zip(Some(payload));
@@ -56,7 +53,6 @@ impl Lockspace {
     }
 
     /// The payload that came with the grant of `lock`.
-    #[doc(hidden)]
     pub fn take_payload(&mut self, lock: LockId) -> Option<Payload> {
         self.payloads.received.remove(&lock)
     }

@@ -50,7 +50,6 @@ impl Lockspace {
     }
 
     /// Announces that this node accepts calls, which its user exchanges with peers outside the lock protocol.
-    #[doc(hidden)]
     #[must_use]
     pub const fn with_calls(mut self) -> Self {
         self.serves_calls = true;
@@ -58,7 +57,6 @@ impl Lockspace {
     }
 
     /// Whether a member has announced that it accepts calls. `None` if it is no member, or the epoch is not settled.
-    #[doc(hidden)]
     #[must_use]
     pub fn serves_calls(&self, node: NodeId) -> Option<bool> {
         self.peers.iter().find(|peer| peer.id == node && self.is_settled()).map(|peer| peer.serves_calls)

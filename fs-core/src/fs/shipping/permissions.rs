@@ -12,7 +12,6 @@ use crate::types::{Attr, InodeNo};
 
 impl Fs {
     /// Whether a peer has served this node's last operation on `ino`.
-    #[doc(hidden)]
     #[must_use]
     pub fn is_served_by_peer(&self, ino: InodeNo) -> bool {
         let glocks = &self.volume.glocks;
@@ -23,7 +22,6 @@ impl Fs {
     ///
     /// # Errors
     /// As [`Fs::getattr`].
-    #[doc(hidden)]
     pub fn permissions(&self, dir: InodeNo) -> OpFuture<'_, Attr> {
         Box::pin(async move {
             match self.try_shipping(dir, || self.delegated_attributes(dir)).await {

@@ -269,7 +269,6 @@ impl Fs {
 
     /// Tells the host that no glock covers what it has just learned about a directory, as if a peer had taken the
     /// glock directly after the operation. A change that did not come from the host needs this too.
-    #[doc(hidden)]
     pub async fn outdate_kernel_cache(&self, dir: InodeNo) {
         let (glocks, name) = (&self.volume.glocks, Name::inode(dir));
         let mut invalidation = glocks.begin_invalidation(name, Mode::Unlocked);

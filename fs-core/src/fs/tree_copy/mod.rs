@@ -47,7 +47,6 @@ const STEP: Duration = Duration::from_secs(1);
 
 /// The state of a copy after a step.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Outcome {
     /// It needs further steps.
     Unfinished,
@@ -67,7 +66,6 @@ pub enum Outcome {
 
 /// The work of a copy so far.
 #[derive(Debug, Clone, Copy, Default)]
-#[non_exhaustive]
 pub struct Progress {
     /// The inodes of the copy.
     pub inodes: u64,
@@ -201,7 +199,6 @@ impl TreeCopy {
 
 impl Fs {
     /// Lets copies see and pause the host's mappings. Only the first call has an effect.
-    #[doc(hidden)]
     pub fn set_mappings(&self, mappings: Box<dyn Mappings>) {
         self.volume.glocks.watches.mappings.set(mappings).ok();
     }

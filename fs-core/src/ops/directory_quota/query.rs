@@ -16,7 +16,6 @@ const NAMES_MAX: usize = 1 << 17;
 
 /// A directory quota.
 #[derive(Debug, Clone, Copy)]
-#[non_exhaustive]
 pub struct DirectoryQuota {
     /// Limits and usage.
     pub account: Quota,

@@ -9,7 +9,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use fs_core::addr::InodeNo;
+use fs_core::types::addr::InodeNo;
 
 use super::cached::AttributeBarrier;
 use crate::coherence::Coherence;

@@ -6,7 +6,7 @@
 use std::sync::Weak;
 use std::time::Duration;
 
-use fs_core::attr::{Attr, Ownership, Timestamp};
+use fs_core::types::attr::{Attr, Ownership, Timestamp};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 

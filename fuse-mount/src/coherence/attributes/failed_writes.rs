@@ -5,7 +5,7 @@
 
 use std::collections::VecDeque;
 
-use fs_core::attr::SetAttr;
+use fs_core::types::attr::SetAttr;
 use parking_lot::Mutex;
 
 use crate::kernel::{FuseNodeId, Process};

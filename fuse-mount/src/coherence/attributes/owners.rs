@@ -1,7 +1,7 @@
 //! Authorises requests, such as a chmod, that the kernel may have checked against an owner that a peer has since
 //! changed.
 
-use fs_core::attr::Ownership;
+use fs_core::types::attr::Ownership;
 
 use super::cached::CachedAttributes;
 use crate::coherence::Coherence;

@@ -3,10 +3,10 @@
 //! The kernel cannot cache the attributes of an inode that a peer serves, so it sends GETATTR before each check. The
 //! request does not state its purpose, but the requester's system call shows whether a program can see the result.
 
-use fs_core::addr::InodeNo;
-use fs_core::attr::Attr;
 use fs_core::error::FsError;
 use fs_core::fs::Fs;
+use fs_core::types::addr::InodeNo;
+use fs_core::types::attr::Attr;
 
 use crate::coherence::cache::KernelCache;
 use crate::kernel::{FuseNodeId, requester};

@@ -5,8 +5,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use fs_core::addr::InodeNo;
 use fs_core::fs::Fs;
+use fs_core::types::addr::InodeNo;
 
 use crate::coherence::cache::KernelCache;
 use crate::coherence::kernel::Action;

@@ -2,7 +2,7 @@
 
 use std::sync::Weak;
 
-use fs_core::attr::{Attr, FileKind};
+use fs_core::types::attr::{Attr, FileKind};
 
 use super::cached::{CachedAttributes, owner_of};
 use super::size::SizeState;

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use fs_core::attr::{Attr, FileKind};
+use fs_core::types::attr::{Attr, FileKind};
 
 use super::state::AttributeTimeout;
 use crate::coherence::Coherence;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use fs_core::attr::{Attr, SetAttr};
+use fs_core::types::attr::{Attr, SetAttr};
 
 use super::cached::CachedAttributes;
 use super::size::SizeEffect;

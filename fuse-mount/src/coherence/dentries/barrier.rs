@@ -7,11 +7,11 @@
 
 use std::sync::Arc;
 
-use fs_core::addr::InodeNo;
-use fs_core::attr::Attr;
 use fs_core::dir::Link;
 use fs_core::error::FsError;
 use fs_core::fs::Fs;
+use fs_core::types::addr::InodeNo;
+use fs_core::types::attr::Attr;
 use futures_util::FutureExt;
 
 use super::blockage::{InvalidationOutcome, Outdated};

@@ -10,9 +10,9 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use fs_core::addr::InodeNo;
 use fs_core::error::FsError;
 use fs_core::fs::Fs;
+use fs_core::types::addr::InodeNo;
 use futures_util::FutureExt;
 use parking_lot::Mutex;
 

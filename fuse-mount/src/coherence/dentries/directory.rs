@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
-use fs_core::attr::FileKind;
 use fs_core::dir::Link;
+use fs_core::types::attr::FileKind;
 use futures_util::future::Shared;
 use parking_lot::Mutex;
 

@@ -14,7 +14,7 @@
 use std::sync::atomic::{AtomicI32, Ordering};
 use std::time::Duration;
 
-use fs_core::attr::FileKind;
+use fs_core::types::attr::FileKind;
 use futures_util::future::join_all;
 use parking_lot::Mutex;
 

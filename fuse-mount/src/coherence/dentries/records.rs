@@ -4,7 +4,7 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
-use fs_core::attr::{Attr, FileKind};
+use fs_core::types::attr::{Attr, FileKind};
 
 use super::directory::{CachedDirectory, DentryRecord, ReplyEffect};
 use super::forced::NEGATIVE_MAX;

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use fs_core::attr::FileKind;
+use fs_core::types::attr::FileKind;
 use futures_util::future::OptionFuture;
 
 use super::locations::Location;

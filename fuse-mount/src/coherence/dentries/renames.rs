@@ -12,7 +12,7 @@
 
 use std::hash::BuildHasher;
 
-use fs_core::attr::{Attr, FileKind};
+use fs_core::types::attr::{Attr, FileKind};
 use futures_util::future::OptionFuture;
 
 use super::directory::CheckState;

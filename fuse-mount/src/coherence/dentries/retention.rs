@@ -9,7 +9,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use fs_core::attr::{Attr, FileKind};
+use fs_core::types::attr::{Attr, FileKind};
 
 use super::directory::{CheckState, DentryRecord, DentryRecords, TRACKED, UnappliedChange};
 use crate::coherence::table::CacheTable;

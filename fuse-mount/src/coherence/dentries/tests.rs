@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use fs_core::addr::InodeNo;
-use fs_core::attr::{Attr, FileKind, Timestamp};
+use fs_core::types::addr::InodeNo;
+use fs_core::types::attr::{Attr, FileKind, Timestamp};
 
 use super::changes::ChangingEntry;
 use super::checks::BarrierStep;

@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use fs_core::addr::InodeNo;
 use fs_core::fs::tree_copy::Mappings;
+use fs_core::types::addr::InodeNo;
 use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
 

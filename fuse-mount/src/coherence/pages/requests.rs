@@ -6,10 +6,10 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use fs_core::addr::InodeNo;
-use fs_core::attr::{Caller, WriteFlags};
 use fs_core::fs::ReadData;
 use fs_core::ops::data::ReadKind;
+use fs_core::types::addr::InodeNo;
+use fs_core::types::attr::{Caller, WriteFlags};
 
 use super::invalidation::PageInvalidation;
 use super::ranges::ALL;

@@ -9,7 +9,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use fs_core::attr::Timestamp;
+use fs_core::types::attr::Timestamp;
 
 use super::STUCK_AFTER;
 use super::file::{CachedFile, Refills};

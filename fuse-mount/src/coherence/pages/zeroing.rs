@@ -13,8 +13,8 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use fs_core::addr::InodeNo;
 use fs_core::fs::Fs;
+use fs_core::types::addr::InodeNo;
 
 use super::STUCK_AFTER;
 use super::ranges::{overlap, pages_of};

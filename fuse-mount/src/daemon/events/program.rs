@@ -71,10 +71,7 @@ pub fn run_for_each_event(lock_file: &Path) -> io::Result<()> {
 /// The program of this daemon, with the failure that is recorded in the runner's `file`.
 pub(in crate::daemon) fn state(file: &Path) -> EventProgram {
     let cause = std::fs::read_to_string(file).ok().filter(|cause| !cause.is_empty());
-    let mut program = EventProgram::default();
-    program.path = path();
-    program.failure = file.metadata().and_then(|it| it.modified()).ok().zip(cause);
-    program
+    EventProgram { path: path(), failure: file.metadata().and_then(|it| it.modified()).ok().zip(cause) }
 }
 
 /// Records a failure in the runner's `file`. `cause` completes the sentence "the program has failed".

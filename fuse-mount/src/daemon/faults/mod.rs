@@ -15,6 +15,7 @@ use std::time::{Duration, Instant};
 
 use block::device::{BlockDevice, DeviceError};
 use cluster::area::{Area, AreaError};
+use control::faults::{Cleared, Corruption, Faults, Report};
 use fs_core::error::one_line;
 use fs_core::fs::Fs;
 use fs_core::glock::service::{Kind, Name};
@@ -30,7 +31,6 @@ use tokio::task::AbortHandle;
 use tokio::time::timeout;
 
 use self::own::OwnFaults;
-use crate::control::faults::{Cleared, Corruption, Faults, Report};
 use crate::takeover::Tracker;
 
 /// How often the tracker and the filesystem are checked for new faults.

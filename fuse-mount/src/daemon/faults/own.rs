@@ -3,11 +3,10 @@
 
 use std::collections::BTreeMap;
 
+use control::faults::{Pause, Report, Unreadable, UnreadableBlock};
+use control::loss::Loss;
 use mounts::faults::{now_s, shortened};
 use node::linux::pause_notes::PauseNote;
-
-use crate::control::faults::{Pause, Report, Unreadable, UnreadableBlock};
-use crate::control::loss::Loss;
 
 /// Further unreadable blocks are only counted.
 const LISTED_MAX: usize = 100;

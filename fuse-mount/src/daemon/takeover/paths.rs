@@ -8,8 +8,8 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
 
-use fs_core::addr::InodeNo;
 use fs_core::fs::Fs;
+use fs_core::types::addr::InodeNo;
 use rustix::fs::{AtFlags, CWD, StatxFlags};
 use support::proc;
 

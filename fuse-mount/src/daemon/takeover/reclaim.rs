@@ -9,9 +9,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cluster::id::{Span, Tick};
-use fs_core::addr::InodeNo;
 use fs_core::fs::Fs;
 use fs_core::ops::handle::Orphan;
+use fs_core::types::addr::InodeNo;
 use futures_util::{StreamExt, TryStreamExt};
 use node::linux::clock::now;
 use node::runtime::platform::Clock;

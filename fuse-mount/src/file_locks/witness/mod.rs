@@ -19,6 +19,7 @@ use std::time::Duration;
 
 use dlm::{Class, Mode, Output};
 use futures_util::future::try_join_all;
+use history::{LockUse, LockUses, NO_LATER_USE, QUERY_USES_MAX, UseHistory};
 use node::runtime::Gate;
 use node::runtime::member::Member;
 use node::runtime::platform::Clock;
@@ -26,7 +27,6 @@ use parking_lot::Mutex;
 
 use super::signalling::{Glimpse, SignallingLocks, resource_of};
 use crate::kernel::{AdvisoryLock, Errno, FuseNodeId, LockKind};
-use history::{LockUse, LockUses, NO_LATER_USE, QUERY_USES_MAX, UseHistory};
 
 const WITNESS: Class = Class(20);
 const QUERY: Class = Class(21);
@@ -131,8 +131,12 @@ impl Witness {
         let snapshot = self.member.inspect(|node| {
             let epoch = node.membership().epoch();
             let local_node = node.membership().member()?;
-            let peers: Vec<_> =
-                epoch.members.iter().filter(|peer| **peer != local_node).map(|it| node::lock_node(*it)).collect();
+            let peers: Vec<_> = epoch
+                .members
+                .iter()
+                .filter(|peer| **peer != local_node)
+                .map(|it| node::engine::lock_node(*it))
+                .collect();
             let admissions = super::grace::admissions(epoch);
             epoch
                 .has(local_node)

@@ -1,6 +1,6 @@
 //! Converts between the types of the filesystem and those of fuser.
 
-use fs_core::attr::{Attr, Caller, Capabilities, FileKind, NewTime, SetXattr};
+use fs_core::types::attr::{Attr, Caller, Capabilities, FileKind, NewTime, SetXattr};
 use fuser::{FileAttr, FileType, INodeNo, Mode, Request, TimeOrNow, XattrFlags};
 
 use super::super::ioctl::{Ioctl, IoctlCaller};

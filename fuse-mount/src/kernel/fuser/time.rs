@@ -2,7 +2,7 @@
 
 use std::time::{Duration, SystemTime};
 
-use fs_core::attr::Timestamp;
+use fs_core::types::attr::Timestamp;
 
 /// The timestamp that the kernel sent. Its nanoseconds count forward also before 1970: −1.5 s is (−2 s, +0.5 s).
 pub(super) fn received(time: SystemTime) -> Timestamp {

@@ -9,7 +9,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::sync::Arc;
 
-use fs_core::attr::{SeekTarget, SetAttr};
+use fs_core::types::attr::{SeekTarget, SetAttr};
 use fuser::{
     CopyFileRangeFlags, FallocateFlags, FileHandle, FileType, Filesystem, Generation, INodeNo, InitFlags, IoctlFlags,
     KernelConfig, LockOwner, Mode, OpenFlags, Owner, PollEvents, PollNotifier, RenameFlags, ReplyAttr,

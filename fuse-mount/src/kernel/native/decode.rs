@@ -4,7 +4,7 @@
 //! * Any input yields a request or an error. Nothing panics, and no allocation is larger than the input.
 //! * A malformed request fails alone. Only an invalid header makes the connection unusable.
 
-use fs_core::attr::{NewTime, SetAttr, Timestamp};
+use fs_core::types::attr::{NewTime, SetAttr, Timestamp};
 use zerocopy::{FromBytes, Immutable, KnownLayout};
 
 use super::super::lock::{AdvisoryLock, LockKind};

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use fs_core::attr::{DirEntry, Timestamp};
+use fs_core::types::attr::{DirEntry, Timestamp};
 use zerocopy::{FromZeros, Immutable, IntoBytes};
 
 use super::super::interruption::{InFlightRequests, RequestSummary};
@@ -266,7 +266,7 @@ fn nsec(time: Timestamp) -> u32 {
     time.nsec.min(NSEC_MAX)
 }
 
-fn attr(attr: &fs_core::attr::Attr) -> Attr {
+fn attr(attr: &fs_core::types::attr::Attr) -> Attr {
     Attr {
         ino: attr.ino.get(),
         size: attr.size_bytes,

@@ -1,7 +1,7 @@
 use std::io::Read;
 
-use fs_core::addr::InodeNo;
-use fs_core::attr::FileKind;
+use fs_core::types::addr::InodeNo;
+use fs_core::types::attr::FileKind;
 
 use super::super::super::FuseNodeId;
 use super::*;
@@ -33,8 +33,8 @@ fn u32_at(bytes: &[u8], offset: usize) -> u32 {
     u32::from_ne_bytes(bytes[offset..offset + 4].try_into().unwrap())
 }
 
-fn some_attr() -> fs_core::attr::Attr {
-    fs_core::attr::Attr {
+fn some_attr() -> fs_core::types::attr::Attr {
+    fs_core::types::attr::Attr {
         ino: InodeNo::new(77).unwrap(),
         generation: 3,
         kind: FileKind::BlockDevice,

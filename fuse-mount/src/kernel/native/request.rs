@@ -1,7 +1,7 @@
 //! Defines the decoded form of each FUSE request.
 #![allow(dead_code)] // Requests are decoded in full, including fields that no handler uses.
 
-use fs_core::attr::{Caller, SetAttr};
+use fs_core::types::attr::{Caller, SetAttr};
 
 use super::super::lock::AdvisoryLock;
 use super::super::{FuseNodeId, Process};

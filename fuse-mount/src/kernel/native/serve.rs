@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use fs_core::attr::{Caller, Capabilities, SetXattr, Setgid};
 use fs_core::glock::calls::CallRecord;
 use fs_core::interrupt::{Interrupt, interruptible_by};
+use fs_core::types::attr::{Caller, Capabilities, SetXattr, Setgid};
 use fs_core::types::fast::boxed;
 use futures_util::future::{BoxFuture, Either};
 use mounts::features;
@@ -12,10 +12,10 @@ use mounts::features;
 use super::super::drive::OperationDriver;
 use super::super::interruption::{InFlightRequests, Interruption, RequestSummary};
 use super::super::ioctl::{Ioctl, IoctlCaller};
-use super::super::requester::Intent;
+use super::super::requester::{self, Intent};
 use super::super::service::Service;
 use super::super::signals::FatalSignal;
-use super::super::{Entry, Errno, LookupResult, READ_MAX_BYTES, Reader, capabilities, groups, linux, requester};
+use super::super::{Entry, Errno, LookupResult, READ_MAX_BYTES, Reader, capabilities, groups, linux};
 use super::abi::UNIQUE_INTERRUPT;
 use super::abi::flags::write;
 use super::abi::opcode::Opcode;
@@ -349,7 +349,7 @@ async fn read_directory<S: Service>(
         FuseRequest::Readdirplus(request) => {
             let mut dirents = dirents(request);
             let count_max = dirents.count_max();
-            let mut add = |name: &fs_core::attr::DirEntry, entry: &_| {
+            let mut add = |name: &fs_core::types::attr::DirEntry, entry: &_| {
                 dirents.has_space_for(name) && dirents.add_with_attributes(name, &reply.bind(entry))
             };
             let listed = service.readdirplus(header.node, request.after, count_max, &mut add).await;

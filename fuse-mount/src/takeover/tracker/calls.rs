@@ -62,7 +62,7 @@ impl ChangeWatch for RequestWatch {
 
 impl CallRecord for RequestWatch {
     fn store(&self, call: CallWords, data: &[u8]) -> bool {
-        let (ledger, intake) = (&self.tracker.ledger, self.tracker.intake.read_recursive());
+        let (ledger, intake) = (&self.tracker.ledger, self.tracker.intake.read());
         let mut calls = self.tracker.calls.lock();
         // A new change could replace the receipt of an inherited one.
         if *intake == IntakeMode::Closed || !calls.inherited.is_empty() {
@@ -78,7 +78,7 @@ impl CallRecord for RequestWatch {
     }
 
     fn clear(&self) {
-        let intake = self.tracker.intake.read_recursive();
+        let intake = self.tracker.intake.read();
         if *intake != IntakeMode::Closed {
             self.slot.mark(state::SHIPPED, false);
             self.tracker.calls.lock().remove(&self.tracker.ledger, self.slot.unique());

@@ -58,7 +58,7 @@ impl Interceptor for Tracker {
 
     fn defers(&self, receipt: Receipt, buffer: &Buffer) -> bool {
         let slot = RequestSlot::of(receipt);
-        let intake = self.intake.read_recursive();
+        let intake = self.intake.read();
         let is_needed = || match slot.opcode() {
             Opcode::FORGET | Opcode::BATCH_FORGET | Opcode::DESTROY => true,
             Opcode::READ if slot.locks_pages() => true,

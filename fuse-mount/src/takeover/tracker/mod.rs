@@ -26,7 +26,7 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use futures_util::StreamExt;
-use parking_lot::{Mutex, RwLock};
+use parking_lot::{Mutex, RecursiveRwLock};
 use tokio::sync::{Notify, watch};
 
 use super::ledger::{HeaderField, Ledger, RequestSlot, state};
@@ -76,7 +76,7 @@ pub(crate) struct Tracker {
     inodes: Mutex<Inodes>,
     calls: Mutex<Calls>,
     /// Read-locked while a request changes the ledger or replies.
-    intake: RwLock<IntakeMode>,
+    intake: RecursiveRwLock<IntakeMode>,
     /// The number of running requests that a pause waits for.
     running: AtomicUsize,
     directories: AtomicU64,
@@ -173,7 +173,7 @@ impl Tracker {
             host,
             ledger,
             service,
-            intake: RwLock::new(IntakeMode::Serving),
+            intake: RecursiveRwLock::new(IntakeMode::Serving),
             running: AtomicUsize::new(0),
             changed: Notify::new(),
             readers: StoppableThreads::default(),
@@ -254,7 +254,7 @@ impl Tracker {
 
     /// Changes the tables, unless the ledger belongs to the next process.
     fn update<T>(&self, change: impl FnOnce(&mut Inodes) -> T) -> Option<T> {
-        let intake = self.intake.read_recursive();
+        let intake = self.intake.read();
         (*intake != IntakeMode::Closed).then(|| change(&mut self.inodes.lock()))
     }
 
@@ -394,6 +394,6 @@ impl Tracker {
     }
 
     pub(crate) fn is_closed(&self) -> bool {
-        *self.intake.read_recursive() == IntakeMode::Closed
+        *self.intake.read() == IntakeMode::Closed
     }
 }

@@ -178,7 +178,7 @@ impl Tracker {
         if self.ledger.get(HeaderField::Refusal) != FOUND || self.refused.has_members() {
             return;
         }
-        let intake = self.intake.read_recursive();
+        let intake = self.intake.read();
         let mut inodes = self.inodes.lock();
         // Kernel threads, and processes that /proc does not show, are visible only by their open handles.
         let is_used = inodes.has_handles_before_loss(self.refused.contains(&ProgramId::INVISIBLE));

@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use fs_core::attr::{FileKind, SetAttr};
+use fs_core::types::attr::{FileKind, SetAttr};
 use fs_core::types::fast::boxed;
 use futures_util::future::BoxFuture;
 
@@ -536,7 +536,7 @@ impl InterceptedRequest for TrackedRequest {
     fn reply(self: Box<Self>, errno: i32, send: &dyn Fn(i32)) {
         let mut errno = self.slot.limit_error(errno);
         let tracker = &*self.tracker;
-        let intake = tracker.intake.read_recursive();
+        let intake = tracker.intake.read();
         // A superseded daemon leaves a failed request to the next process if it can. The guardian fails a write through
         // the page cache itself, because it has to know of the pages.
         let may_leave = || self.slot.is_repeatable() || self.slot.locks_pages() || self.slot.has(state::UNAPPLIED);

@@ -3,12 +3,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use fs_core::addr::InodeNo;
-use fs_core::attr::FileKind;
 use fs_core::error::FsError;
 use fs_core::fs::Fs;
 use fs_core::interrupt::wait_for_interrupt;
 use fs_core::ops::handle::Orphan;
+use fs_core::types::addr::InodeNo;
+use fs_core::types::attr::FileKind;
 use futures_util::StreamExt;
 
 use super::inodes::{Inodes, untagged};

@@ -20,7 +20,6 @@ const SEPARATE: &str = "detach the copy, or run 'lunfs uuid COPY random --snapsh
 
 /// How another device with the volume's UUID relates to the volume's device. Only writable mounts count.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Relation {
     /// It is another path to the disk, or neither has been mounted since it was copied.
     Equal,
@@ -44,7 +43,6 @@ pub async fn holds(path: &Path, durable: Durable) -> bool {
 }
 
 /// Whether a running mount confirms that `path` is its disk.
-#[doc(hidden)]
 pub async fn is_in_use(path: &Path) -> bool {
     let Some((_, area)) = open(path).await else { return false };
     matches!(members::find_running_mounts(&area).await, Ok(members::RunningMounts::OnThisDisk))
@@ -101,7 +99,6 @@ async fn warn_if_outdated(area: &Area, path: &Path) {
 }
 
 /// Checks that a mount does not use an outdated copy of its volume.
-#[non_exhaustive]
 pub struct CopyCheck<'a> {
     path: &'a Path,
     area: Area,

@@ -8,18 +8,14 @@ use cluster::id::Span;
 pub const SILENCE_WARNING: &str = "Silence counts as fencing, which is unsafe: a node that is paused for more than a \
                                    minute, or a write that is delayed that long, can corrupt the volume.";
 /// Part of each warning about a method that can corrupt the volume.
-#[doc(hidden)]
 pub const IS_UNSAFE: &str = "is unsafe";
 /// The words that mark a method whose last attempt has failed, as opposed to one whose probe has.
-#[doc(hidden)]
 pub const COULD_NOT_FENCE: &str = "could not fence";
 
 /// Part of the warning about nodes that only the method `reboot` covers.
-#[doc(hidden)]
 pub const WAITS_FOR_REBOOT: &str = "takeover waits for a reboot";
 
 /// The warning about a node that announces a watchdog which may not stop its writes.
-#[doc(hidden)]
 #[must_use]
 pub fn watchdog_warning(node: &NodeDescriptor) -> Option<String> {
     (node.watchdog > Span(0) && node.fences.has(Fences::UNSAFE_WATCHDOG)).then(|| {
@@ -31,7 +27,6 @@ pub fn watchdog_warning(node: &NodeDescriptor) -> Option<String> {
 }
 
 /// The warning about a virtual machine whose agent relies on a watchdog.
-#[doc(hidden)]
 #[must_use]
 pub fn agent_warning(node: &NodeDescriptor) -> Option<String> {
     node.fences.has(Fences::UNSAFE_AGENT).then(|| {

@@ -57,9 +57,6 @@ use reserve::{ReserveMode, Reserver};
 pub(crate) use setup::FenceSetup;
 use watchdog_timer::TestedWatchdog;
 
-#[doc(hidden)]
-pub use crate::compat::linux_fence::*;
-
 const RESERVATION: &str = "reservation";
 const SAME_HOST: &str = "same host";
 const AGENT: &str = "fence agent";

@@ -76,15 +76,12 @@ pub trait Client: Send + Sync + 'static {
     fn hear(&self, member: &Member, event: Output);
 
     /// A read or a write of the cluster area has failed. May call the member, and must not block.
-    #[doc(hidden)]
     fn on_area_failure(&self, _member: &Member) {}
 
     /// A call or a reply from a peer has reached the incarnation `own`. May call the member, and must not block.
-    #[doc(hidden)]
     fn on_call(&self, _member: &Member, _own: dlm::NodeId, _from: dlm::NodeId, _message: &[u8]) {}
 
     /// The mount or command that this node serves.
-    #[doc(hidden)]
     fn frontend(&self) -> Option<&dyn Frontend> {
         None
     }

@@ -189,7 +189,6 @@ impl fmt::Display for Position {
 
 /// An operation.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[allow(missing_docs)] // the fields are the arguments of the system call
 pub enum Op {
     /// mknod: anything but directories and links.
     Create { path: Path, kind: Kind, mode: u32, rdev: (u32, u32) },

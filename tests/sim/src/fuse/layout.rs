@@ -6,8 +6,8 @@
 use std::ops::Range;
 use std::sync::OnceLock;
 
-use fs_core::attr::{Caller, NewTime, SetAttr, Timestamp, WriteFlags};
 use fs_core::fs::Fs;
+use fs_core::types::attr::{Caller, NewTime, SetAttr, Timestamp, WriteFlags};
 use test_kit::disk::ForkDisk;
 
 use super::kernel::PAGE_BYTES;

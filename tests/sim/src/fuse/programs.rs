@@ -11,7 +11,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use fs_core::attr::Caller;
+use calls::{Kind, Program};
+use fs_core::types::attr::Caller;
 use fuse_mount::kernel::Errno;
 use tokio::sync::mpsc;
 
@@ -19,7 +20,6 @@ use super::kernel::Kernel;
 use super::layout::{FIXED_CELLS, SITES};
 use super::{Cluster, Focus, Race, check_errno};
 use crate::executor::{MS, Micros};
-use calls::{Kind, Program};
 pub(super) use locks::Holder;
 
 const THREADS: usize = 3;

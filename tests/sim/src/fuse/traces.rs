@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use fs_core::attr::{Caller, SetAttr};
+use fs_core::types::attr::{Caller, SetAttr};
 use fuse_mount::kernel::Errno;
 
 use super::kernel::{File, Kernel, Mapping, Thread};

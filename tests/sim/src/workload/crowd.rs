@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use fs_core::attr::WriteFlags;
 use fs_core::error::FsError;
+use fs_core::types::attr::WriteFlags;
 
 use super::{Kind, Mount, ROOT, pattern, stamp_of};
 use crate::executor::MS;

@@ -1,8 +1,8 @@
 //! Direct I/O to one file from all nodes, beside cached and sequential readers, truncation and hole punching.
 
-use fs_core::attr::{Allocation, SetAttr, WriteFlags};
 use fs_core::error::FsError;
 use fs_core::ops::data::ReadKind;
+use fs_core::types::attr::{Allocation, SetAttr, WriteFlags};
 
 use super::{Action, FILES, IMAGE_OFFSETS, Mount, Object, ROOT, SECTOR_BYTES, pattern};
 

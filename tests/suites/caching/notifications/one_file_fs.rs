@@ -4,8 +4,8 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use fs_core::addr::InodeNo;
-use fs_core::attr::{
+use fs_core::types::addr::InodeNo;
+use fs_core::types::attr::{
     Attr, Caller, DirEntry, FileKind, OpenFlags, RenameMode, SeekTarget, SetAttr, Timestamp, WriteFlags,
 };
 use fuse_mount::kernel::{

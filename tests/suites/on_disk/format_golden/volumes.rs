@@ -4,8 +4,8 @@ use std::fs::File;
 use std::path::Path;
 
 use block::OpenOptions;
-use fs_core::attr::Timestamp;
 use fs_core::format::block_size::BlockSize;
+use fs_core::types::attr::Timestamp;
 use mkfs::error::MkfsError;
 use mkfs::options::{Identity, Options};
 use mkfs::plan::Plan;

@@ -5,8 +5,6 @@ use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
-use fs_core::addr::{BlockAddr, InodeNo};
-use fs_core::attr::FileKind;
 use fs_core::format::block_size::BlockSize;
 use fs_core::format::dinode::{self, Dinode, RawDinode};
 use fs_core::format::dirent::{self, LEAF_HEADER_BYTES, Leaf};
@@ -14,6 +12,8 @@ use fs_core::format::meta::{self, BlockKind};
 use fs_core::format::rgrp::{BlockState, RINDEX_ENTRY_BYTES, RawRindexEntry, RgrpHeader, RgrpLocation};
 use fs_core::format::superblock::{OFFSET_BYTES, SIZE_BYTES, Superblock};
 use fs_core::format::{indirect, log};
+use fs_core::types::addr::{BlockAddr, InodeNo};
+use fs_core::types::attr::FileKind;
 use zerocopy::FromBytes;
 
 /// The on-disk fields of a directory entry, without its name.

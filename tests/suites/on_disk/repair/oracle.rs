@@ -7,18 +7,17 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use block::device::BlockDevice;
-use fs_core::addr::{BlockAddr, InodeNo};
 use fs_core::check::report::{Role, Watch};
 use fs_core::check::rule::Finding;
 use fs_core::error::FsError;
 use fs_core::format::block_size::BlockSize;
+use fs_core::types::addr::{BlockAddr, InodeNo};
 use fsck::report::Action;
 use fsck::undo::UndoFile;
-use lunfs_tests::command;
 use lunfs_tests::mount::Mount;
-use lunfs_tests::need;
 use lunfs_tests::scratch::Scratch;
 use lunfs_tests::volume::Volume;
+use lunfs_tests::{command, need};
 use parking_lot::Mutex;
 
 use super::snapshot::Snapshot;

@@ -4,12 +4,12 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use block::device::BlockDevice;
-use fs_core::addr::BlockAddr;
-use fs_core::attr::Timestamp;
 use fs_core::format::block_size::BlockSize;
 use fs_core::format::meta::{self, BlockKind};
 use fs_core::fs::{Fs, MountOptions};
 use fs_core::quota::{self, QuotaId, SetQuota};
+use fs_core::types::addr::BlockAddr;
+use fs_core::types::attr::Timestamp;
 use fsck::report::{Action, Risk};
 use test_kit::disk::ScratchedDisk;
 

@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
 
-use fs_core::addr::InodeNo;
-use fs_core::attr::{Attr, FileKind};
 use fs_core::error::FsError;
 use fs_core::fs::Fs;
+use fs_core::types::addr::InodeNo;
+use fs_core::types::attr::{Attr, FileKind};
 
 use crate::common::{ForkDisk, ROOT, mount, run};
 
@@ -72,7 +72,7 @@ async fn read(fs: &Fs, path: &[Vec<u8>], names: &mut Vec<Vec<u8>>) -> Result<Fil
     (attr.kind, attr.permissions, attr.uid, attr.gid, attr.rdev, attr.mtime.sec, attr.mtime.nsec).hash(&mut hasher);
     match attr.kind {
         FileKind::Directory => {
-            let mut add = |entry: &fs_core::attr::DirEntry| {
+            let mut add = |entry: &fs_core::types::attr::DirEntry| {
                 names.push(entry.name.clone());
                 true
             };

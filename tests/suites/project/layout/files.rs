@@ -32,7 +32,7 @@ pub(crate) fn read(dir: &Path, module: &str, sources: &mut Sources) {
         if path.is_dir() {
             read(&path, &child, sources);
         } else {
-            sources.insert(child, super::source_of(&path));
+            sources.insert(child, std::fs::read_to_string(&path).unwrap());
         }
     }
 }

@@ -15,7 +15,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use fs_core::attr::FileKind;
+use fs_core::types::attr::FileKind;
 use fs_core::types::fast::HashMap;
 
 use super::super::subject::{ENTRY, LossSubject, REMOVED, UNREPORTED, hash};

@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-use fs_core::attr::{Caller, SetAttr};
+use fs_core::types::attr::{Caller, SetAttr};
 use futures_util::FutureExt;
 
 use super::super::Tracker;

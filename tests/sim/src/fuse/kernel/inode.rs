@@ -6,7 +6,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use cluster::id::Tick;
-use fs_core::attr::SetAttr;
+use fs_core::types::attr::SetAttr;
 use fuse_mount::kernel::{Errno, FuseNodeId};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, RwLock};

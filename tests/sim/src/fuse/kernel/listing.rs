@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use fs_core::attr::Timestamp;
+use fs_core::types::attr::Timestamp;
 use fuse_mount::kernel::Errno;
 
 use super::Thread;

@@ -19,7 +19,7 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use cluster::id::Tick;
-use fs_core::attr::Caller;
+use fs_core::types::attr::Caller;
 use fuse_mount::kernel::{Errno, FuseNodeId};
 use fuse_mount::simulation::{SimulatedFrontend, SimulatedLedger, ThreadState, WaitChannel};
 use parking_lot::Mutex;

@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
-use fs_core::attr::{Caller, Ownership};
+use fs_core::types::attr::{Caller, Ownership};
 use fuse_mount::kernel::FuseNodeId;
 use fuse_mount::simulation::{
     self, Action, AttributeSnapshot, Destination, FuseProtocol, KernelCall, MountProbe, ProbeError, Session,

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::{Arc, Weak};
 
-use fs_core::attr::Caller;
+use fs_core::types::attr::Caller;
 use fuse_mount::kernel::Errno;
 use parking_lot::Mutex;
 use tokio::sync::OwnedMutexGuard;

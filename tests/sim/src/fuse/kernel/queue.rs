@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 
-use fs_core::attr::Caller;
+use fs_core::types::attr::Caller;
 use fuse_mount::kernel::{Errno, FuseNodeId};
 use fuse_mount::simulation::{Session, Standby};
 use tokio::sync::oneshot;

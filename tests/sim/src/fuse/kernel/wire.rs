@@ -4,7 +4,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use bytes::Buf;
-use fs_core::attr::{Caller, NewTime, SetAttr, Timestamp};
+use fs_core::types::attr::{Caller, NewTime, SetAttr, Timestamp};
 use fuse_mount::kernel::{FuseNodeId, LockKind, Opened};
 
 /// Flags of a WRITE: it is a writeback; of a READ or WRITE: it bypasses the page cache.

@@ -5,7 +5,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use fs_core::attr::SetAttr;
+use fs_core::types::attr::SetAttr;
 use fuse_mount::kernel::Errno;
 use libc::{O_APPEND, O_DIRECT, O_RDONLY, O_RDWR, O_WRONLY};
 

@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use fs_core::attr::SetAttr;
+use fs_core::types::attr::SetAttr;
 use fuse_mount::kernel::Errno;
 use libc::{O_RDONLY, O_RDWR, O_WRONLY};
 

@@ -1,7 +1,7 @@
 //! The scripts of owner, mode and timestamps.
 
-use fs_core::addr::InodeNo;
-use fs_core::attr::{Caller, Capabilities, InodeFlags, NewTime, SetAttr};
+use fs_core::types::addr::InodeNo;
+use fs_core::types::attr::{Caller, Capabilities, InodeFlags, NewTime, SetAttr};
 use fuse_mount::kernel::Errno;
 use libc::{O_RDONLY, O_RDWR, O_WRONLY};
 

@@ -10,8 +10,8 @@ mod sizes;
 
 use std::sync::Arc;
 
-use fs_core::attr::Caller;
 use fs_core::fs::Fs;
+use fs_core::types::attr::Caller;
 use fuse_mount::kernel::Errno;
 use tokio::sync::oneshot;
 
@@ -26,7 +26,6 @@ const USER: u32 = 1000;
 
 /// The rule that a run checks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Script {
     /// Cached attributes show a peer's change.
     Chown,

@@ -1,6 +1,6 @@
 //! The scripts of the kernel's cached names and listings, and of renames that race.
 
-use fs_core::attr::SetAttr;
+use fs_core::types::attr::SetAttr;
 use fuse_mount::kernel::Errno;
 use libc::{O_RDONLY, O_WRONLY};
 

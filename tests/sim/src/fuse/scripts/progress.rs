@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use fs_core::attr::SetAttr;
+use fs_core::types::attr::SetAttr;
 use fuse_mount::kernel::Errno;
 use libc::{O_DIRECT, O_RDONLY, O_RDWR, O_WRONLY};
 

@@ -1,4 +1,0 @@
-//! Keeps the public names of earlier releases working. New code uses the names that these stand for.
-
-#[doc(hidden)]
-pub use crate::CachedQuery as Probe;
