@@ -9,11 +9,11 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use fs_core::env::Env;
 use fs_core::error::FsError;
 use fs_core::fs::{Fs, MountOptions};
 use fs_core::types::addr::InodeNo;
 use fs_core::types::attr::{Caller, Timestamp, WriteFlags};
+use fs_core::types::env::Env;
 use futures_util::{StreamExt, TryStreamExt, stream};
 
 const FILES_PER_DIRECTORY: usize = 200;

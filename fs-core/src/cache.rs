@@ -21,14 +21,14 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-use crate::blocks::{BlockImage, Blocks};
-use crate::bounded::BoundedMap;
 use crate::disk::Disk;
+use crate::disk::blocks::{BlockImage, Blocks};
 use crate::error::FsError;
 use crate::format::block_size::BlockSize;
 use crate::format::dinode::{self, Dinode};
 use crate::format::meta::{self, BlockKind};
-use crate::grant_seq::{GrantCounter, GrantSeq};
+use crate::types::bounded::BoundedMap;
+use crate::types::grant_seq::{GrantCounter, GrantSeq};
 use crate::types::{BlockAddr, InodeNo};
 
 /// The number of shards, each of which has its own mutex.

@@ -4,6 +4,10 @@
 //! node withdraw, after which this module refuses all I/O. A mounted volume does its I/O here, except through
 //! [`Disk::device`], to which none of this applies.
 
+pub mod blocks;
+pub mod health;
+pub mod unreadable;
+
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
@@ -11,19 +15,19 @@ use block::device::{BlockDevice, DeviceError, Durability, IoBuf};
 use futures_util::StreamExt;
 use tokio::sync::{Semaphore, SemaphorePermit};
 
-use crate::blocks::BlockImage;
-use crate::credentials::CallerCredentials;
-use crate::data_runs::DataRuns;
+use crate::disk::blocks::BlockImage;
+use crate::disk::health::Health;
+use crate::disk::unreadable::UnreadableBlocks;
 use crate::error::{CorruptKind, FsError};
 use crate::format::block_size::BlockSize;
 use crate::format::meta::{self, BlockKind};
 use crate::format::superblock::Superblock;
-use crate::health::Health;
+use crate::inode::ranges::RangeLocks;
 use crate::patterns::Patterns;
-use crate::ranges::RangeLocks;
+use crate::patterns::data_runs::DataRuns;
 use crate::stats::Meter;
+use crate::types::credentials::CallerCredentials;
 use crate::types::{BlockAddr, InodeNo};
-use crate::unreadable::UnreadableBlocks;
 
 /// Largest transfer, in bytes.
 pub const TRANSFER_BYTES_MAX: usize = 1 << 20;

@@ -78,7 +78,7 @@ impl Fs {
     }
 
     /// Makes operations apply the permission rules that depend on `credentials`. Only the first call has an effect.
-    pub fn check_credentials(&self, credentials: Box<dyn crate::credentials::CallerCredentials>) {
+    pub fn check_credentials(&self, credentials: Box<dyn crate::types::credentials::CallerCredentials>) {
         self.volume.disk.credentials.set(credentials).ok();
         let disk = Arc::clone(&self.volume.disk);
         self.volume.glocks.paces.current_thread.set(Box::new(move || disk.credentials.get()?.thread())).ok();

@@ -12,8 +12,8 @@ use crate::alloc::group::DINODE_POOL;
 use crate::alloc::reservation::{AllocRequest, BlockReservation, Purpose};
 use crate::alloc::rgrps::{BitRun, GroupLock};
 use crate::alloc::runs::Runs;
-use crate::blocks::{BlockImage, Blocks, Edit};
 use crate::cache::CacheView;
+use crate::disk::blocks::{BlockImage, Blocks, Edit};
 use crate::error::{CorruptKind, FsError};
 use crate::format::block_size::BlockSize;
 use crate::format::log::StatfsDelta;
@@ -499,7 +499,7 @@ impl<'v> Stage<'v> {
         if let Some((served, outcome)) = &self.served {
             served.approve(&self.volume.glocks, *outcome)?;
         }
-        crate::interrupt::mark_uninterruptible();
+        crate::glock::interrupt::mark_uninterruptible();
         if self.has_locked_awaited {
             restart::clear();
         }

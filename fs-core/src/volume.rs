@@ -1,6 +1,8 @@
 //! Defines the state that all operations on a mounted volume share.
 
+pub mod atime;
 pub(crate) mod free_timeout;
+pub mod freeze_barrier;
 pub(crate) mod groups;
 pub(crate) mod orphan_scan;
 pub(crate) mod walks;
@@ -12,31 +14,33 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use self::{free_timeout::PeerFreeTimeout, orphan_scan::OrphanScan, walks::Walks};
+use self::free_timeout::PeerFreeTimeout;
+use self::orphan_scan::OrphanScan;
+use self::walks::Walks;
 use crate::alloc::rgrps::Rgrps;
 use crate::alloc::trim::TrimExclusion;
-use crate::atime;
+
 use crate::cache::{Cache, CacheView};
 use crate::dir::CookieKey;
 use crate::disk::Disk;
-use crate::env::Env;
 use crate::error::{CorruptKind, FsError};
 use crate::format::block_size::BlockSize;
 use crate::format::dinode::{Dinode, flags};
 use crate::format::log::StatfsDelta;
 use crate::format::superblock::Superblock;
-use crate::freeze_barrier::FreezeBarrier;
 use crate::glock::service::{Mode, Name};
 use crate::glock::{GlockGuard, Glocks, restart};
-use crate::grant_seq::GrantSeq;
 use crate::inode::refs::Refs;
 use crate::journal::entries::EntryHash;
 use crate::journal::log::Journal;
 use crate::journal::owner::{Owner, OwnerKind};
 use crate::quota::state::{QUOTAS_WITH_TIMEOUT, Quotas};
 use crate::stats::Stats;
+use crate::types::env::Env;
+use crate::types::grant_seq::GrantSeq;
 use crate::types::options::{MountOptions, Synchronous};
 use crate::types::{Attr, FileKind, InodeNo, Timestamp};
+use crate::volume::freeze_barrier::FreezeBarrier;
 
 /// How often an operation retries after a possible race with a peer, before it reports the error.
 const RACES_MAX: u32 = 5;

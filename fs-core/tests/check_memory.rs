@@ -6,8 +6,8 @@
 
 use std::sync::Arc;
 
+use fs_core::check::scrub::Scrub;
 use fs_core::format::block_size::BlockSize;
-use fs_core::scrub::Scrub;
 use test_kit::heap;
 
 use crate::common::{ROOT, checker, mount, new_volume_of, run};

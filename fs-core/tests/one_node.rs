@@ -11,11 +11,11 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use block::OpenOptions;
-use fs_core::env::Env;
 use fs_core::error::FsError;
 use fs_core::fs::{Fs, MountOptions};
 use fs_core::types::addr::InodeNo;
 use fs_core::types::attr::{Caller, RenameMode, SeekTarget, SetAttr, Timestamp, WriteFlags};
+use fs_core::types::env::Env;
 
 use crate::common::checker;
 

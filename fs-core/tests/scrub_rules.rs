@@ -6,10 +6,10 @@
 
 use std::sync::Arc;
 
+use fs_core::check::scrub::{Scrub, ScrubFinding};
 use fs_core::format::block_size::BlockSize;
 use fs_core::format::meta::{self, BlockKind};
 use fs_core::fs::Fs;
-use fs_core::scrub::{Scrub, ScrubFinding};
 use fs_core::types::addr::{BlockAddr, InodeNo};
 
 use crate::common::damage::{Base, damage, get, make_bases, put, seal};

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use fs_core::error::FsError;
 use fs_core::fs::Fs;
-use fs_core::interrupt::{Interrupt, interruptible};
+use fs_core::glock::interrupt::{Interrupt, interruptible};
 use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
 

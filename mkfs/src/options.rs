@@ -1,7 +1,7 @@
 //! The options of a new volume, with their defaults and limits.
 
 pub use fs_core::format::block_size::BlockSize;
-pub use fs_core::geometry::{RGRP_BYTES_MAX, RGRP_BYTES_MIN, rgrp_bytes_default};
+pub use fs_core::format::geometry::{RGRP_BYTES_MAX, RGRP_BYTES_MIN, rgrp_bytes_default};
 pub use fs_core::types::attr::Timestamp;
 use uuid::Uuid;
 

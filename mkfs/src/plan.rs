@@ -2,7 +2,7 @@
 
 use block::device::Geometry;
 use fs_core::format::block_size::BlockSize;
-use fs_core::geometry::{
+use fs_core::format::geometry::{
     ALIGN_BYTES, AREA_VOLUME_BYTES_MIN, ClusterArea, FIRST_RGRP_BYTES_WITHOUT_AREA, LARGE_AREA_VOLUME_BYTES_MIN,
     RgrpShape,
 };

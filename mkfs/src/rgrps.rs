@@ -1,8 +1,8 @@
 //! Lays out the resource groups: one for each journal, one for the system files, and the rest of nearly equal size.
 
 use fs_core::format::block_size::BlockSize;
+use fs_core::format::geometry::RgrpShape;
 use fs_core::format::rgrp::RgrpLocation;
-use fs_core::geometry::RgrpShape;
 use fs_core::types::addr::BlockAddr;
 
 /// Consecutive resource groups of the same length.

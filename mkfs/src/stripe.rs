@@ -4,7 +4,7 @@
 //! so that the bitmaps are spread over all disks. A group reaches up to the next one, so alignment wastes no space.
 
 use fs_core::format::block_size::BlockSize;
-use fs_core::geometry::{ALIGN_BYTES, RGRP_BYTES_MAX};
+use fs_core::format::geometry::{ALIGN_BYTES, RGRP_BYTES_MAX};
 
 use crate::rgrps::divide;
 

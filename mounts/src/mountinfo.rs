@@ -5,7 +5,7 @@ use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Path, PathBuf};
 use std::{fmt, io};
 
-use fs_core::atime::{AccessTimes, AtimePolicy};
+use fs_core::volume::atime::{AccessTimes, AtimePolicy};
 use rustix::fs::{AtFlags, CWD, StatxFlags};
 use support::proc;
 

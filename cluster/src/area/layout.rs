@@ -180,7 +180,7 @@ impl Extent {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use fs_core::geometry::ClusterArea;
+    use fs_core::format::geometry::ClusterArea;
 
     #[test]
     fn layout_matches_the_gap_that_mkfs_leaves() {

@@ -9,11 +9,11 @@ use std::sync::Arc;
 use futures_util::StreamExt;
 
 use super::{Cache, CacheView, PendingPrefetch};
-use crate::blocks::{BlockImage, Blocks};
 use crate::disk::TRANSFER_BYTES_MAX;
+use crate::disk::blocks::{BlockImage, Blocks};
 use crate::format::meta::BlockKind;
-use crate::grant_seq::GrantSeq;
 use crate::types::BlockAddr;
+use crate::types::grant_seq::GrantSeq;
 
 const REQUESTS_MAX: usize = 32;
 /// Prefetched file data takes at most this fraction of the cache, so that it does not evict the metadata.

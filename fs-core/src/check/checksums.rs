@@ -14,13 +14,13 @@ use super::report::{StaleChecksums, Watch};
 use super::rule::Finding;
 use super::{Options, check, threads};
 use crate::disk::WRITES_MAX;
-use crate::env::Env;
 use crate::error::FsError;
+use crate::format::geometry::ClusterArea;
 use crate::format::marker::{self, RawMarker};
 use crate::format::meta;
-use crate::geometry::ClusterArea;
 use crate::mount::system::read_superblock;
 use crate::types::BlockAddr;
+use crate::types::env::Env;
 
 /// Cancels a check at a time of [`Env::monotonic`].
 struct Deadline(Arc<dyn Env>, Duration);

@@ -34,6 +34,7 @@ pub mod read;
 pub mod report;
 mod rgrps;
 pub mod rule;
+pub mod scrub;
 mod superblock;
 mod system;
 mod threads;

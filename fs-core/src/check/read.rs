@@ -10,7 +10,7 @@ use block::device::{BlockDevice, DeviceError, IoBuf};
 use futures_util::StreamExt;
 use parking_lot::Mutex;
 
-use crate::blocks::{BlockImage, Blocks};
+use crate::disk::blocks::{BlockImage, Blocks};
 use crate::error::{CorruptKind, FsError};
 use crate::format::block_size::BlockSize;
 use crate::format::meta::{self, BlockKind};

@@ -6,13 +6,13 @@ use super::read::{BATCH_BLOCKS, Image};
 use super::report::Role;
 use super::rule::Rule;
 use super::walk::InodeWalk;
-use crate::acl::{self, Acl};
 use crate::error::CorruptKind;
 use crate::format::dinode::flags;
 use crate::format::indirect::{self, FIRST_IN_INDIRECT};
 use crate::format::meta::{self, BlockKind};
 use crate::format::xattr::{Namespace, RawXattrHeader, VALUE_BYTES_MAX};
 use crate::types::BlockAddr;
+use crate::xattr::acl::{self, Acl};
 
 /// Size of a record's header, in bytes.
 const HEADER_BYTES: usize = size_of::<RawXattrHeader>();

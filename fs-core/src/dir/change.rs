@@ -5,12 +5,11 @@
 //! directory whose names all have one hash: the table grows to depth 17 (1 MiB, and the tree above it) with 19 leaves,
 //! which makes 278 blocks of 4096 bytes, or 2206 of 512 bytes.
 
-use super::area;
 use super::leaf::{self, LeafChain, LoadedLeaf};
 use super::lookup::locate;
 use super::table::{self, SlotReader};
-use super::{Link, check_name};
-use crate::blocks::Edit;
+use super::{Link, area, check_name};
+use crate::disk::blocks::Edit;
 use crate::error::{CorruptKind, FsError};
 use crate::format::dinode::{self, DIR_DEPTH_MAX, Dinode, flags};
 use crate::format::dirent::{self, DirentTarget, LEAF_HEADER_BYTES, Leaf};

@@ -8,7 +8,7 @@ use std::ops::Range;
 
 use super::leaf::{LeafChain, LoadedLeaf};
 use super::table::{self, HashTableLayout, SlotReader};
-use crate::blocks::Edit;
+use crate::disk::blocks::Edit;
 use crate::error::{CorruptKind, FsError};
 use crate::format::dinode::Dinode;
 use crate::format::dirent::Leaf;

@@ -4,7 +4,7 @@ use std::ops::Range;
 
 use super::area;
 use super::table::{self, SlotReader};
-use crate::blocks::{BlockImage, Blocks, Edit};
+use crate::disk::blocks::{BlockImage, Blocks, Edit};
 use crate::error::{CorruptKind, FsError};
 use crate::format::dinode::{DIR_DEPTH_MAX, Dinode};
 use crate::format::dirent::{self, DirentTarget, LEAF_HEADER_BYTES, Leaf};

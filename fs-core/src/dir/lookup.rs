@@ -4,7 +4,7 @@ use super::Link;
 use super::area::{self, Hit, SearchResult};
 use super::leaf::LeafChain;
 use super::table::{self, SlotReader};
-use crate::blocks::Blocks;
+use crate::disk::blocks::Blocks;
 use crate::error::{CorruptKind, FsError};
 use crate::format::dinode::{self, Dinode};
 use crate::format::dirent::{self, LEAF_HEADER_BYTES, Leaf, NAME_BYTES_MAX};

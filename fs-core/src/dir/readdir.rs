@@ -3,13 +3,12 @@
 use std::cmp::Ordering;
 use std::collections::BinaryHeap;
 
-use super::area;
 use super::cookie::{COOKIE_DOT, COOKIE_DOT_DOT, CookieKey, HASH_SHIFT};
 use super::leaf::LeafChain;
 use super::lookup::lookup;
 use super::table::{self, SlotReader};
-use super::{DOT, DOT_DOT, Link};
-use crate::blocks::Blocks;
+use super::{DOT, DOT_DOT, Link, area};
+use crate::disk::blocks::Blocks;
 use crate::error::{CorruptKind, FsError};
 use crate::format::dinode::{self, Dinode};
 use crate::format::dirent::{self, DirentTarget};

@@ -3,7 +3,7 @@
 
 use std::ops::Range;
 
-use crate::blocks::{BlockImage, Blocks, Edit};
+use crate::disk::blocks::{BlockImage, Blocks, Edit};
 use crate::error::{CorruptKind, FsError};
 use crate::format::block_size::BlockSize;
 use crate::format::dinode::{self, Dinode};

@@ -5,7 +5,7 @@ use std::ops::Range;
 use super::area;
 use super::leaf::LeafChain;
 use super::table::{self, HashTableLayout, SlotReader};
-use crate::blocks::Blocks;
+use crate::disk::blocks::Blocks;
 use crate::error::{CorruptKind, FsError};
 use crate::format::dinode::{self, Dinode};
 use crate::format::dirent::{self, DirentTarget};

@@ -19,6 +19,7 @@ pub mod block_size;
 pub mod dinode;
 pub mod directory_quota;
 pub mod dirent;
+pub mod geometry;
 pub mod indirect;
 pub mod log;
 pub mod marker;

@@ -4,8 +4,8 @@ use std::pin::pin;
 
 use super::Fs;
 use crate::error::FsError;
+use crate::glock::interrupt::unless_interrupted;
 use crate::glock::restart;
-use crate::interrupt::unless_interrupted;
 use crate::ops::space_retry::SpaceRetry;
 use crate::types::options::Replay;
 use crate::types::{Attr, InodeNo, WriteFlags};

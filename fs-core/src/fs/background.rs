@@ -10,12 +10,11 @@ use futures_util::future::{Either, join, join4, select};
 
 use super::Fs;
 use crate::error::{FsError, one_line, unless_unreadable};
+use crate::glock::interrupt::with_lock_timeout;
 use crate::glock::service::JournalWriters;
 use crate::inode::truncate;
-use crate::interrupt::with_lock_timeout;
-use crate::mount;
 use crate::ops::directory_quota::maintenance;
-use crate::quota;
+use crate::{mount, quota};
 
 /// How long deferrable work waits for each glock. The next interval tries again.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(1);

@@ -3,13 +3,12 @@
 use futures_util::future::BoxFuture;
 
 use super::{Fs, OpFuture, ReadData};
-use crate::atime::Atime;
-use crate::atime::AtimePolicy;
 use crate::glock::service::Name;
 use crate::ops;
 use crate::ops::data::{PageUse, ReadKind};
 use crate::types::fast::boxed;
 use crate::types::{Caller, InodeNo, WriteFlags};
+use crate::volume::atime::{Atime, AtimePolicy};
 
 impl Fs {
     /// Looks up all of `names` in `dir` atomically. It takes no reference, and no glock but that of `dir`.

@@ -7,8 +7,8 @@ use futures_util::future::{Either, select};
 
 use super::{Fs, OpFuture};
 use crate::error::FsError;
+use crate::glock::interrupt::interruptible;
 use crate::glock::service::{Mode, Name};
-use crate::interrupt::interruptible;
 use crate::ops::directory_quota::query::{self, DirectoryQuota};
 use crate::ops::directory_quota::{self, maintenance};
 use crate::quota::{self, Quota, SetQuota};

@@ -3,9 +3,9 @@
 use std::sync::atomic::Ordering;
 
 use super::{Fs, OpFuture};
-use crate::atime::AccessTimes;
 use crate::error::FsError;
-use crate::freeze;
+use crate::mount::freeze;
+use crate::volume::atime::AccessTimes;
 
 impl Fs {
     /// Writes everything to the disk, makes all journals clean, and blocks changes on every node until [`Fs::thaw`].

@@ -4,7 +4,7 @@
 use super::{Fs, OpFuture};
 use crate::error::{FsError, one_line};
 use crate::format::superblock::Superblock;
-use crate::interrupt::with_lock_timeout;
+use crate::glock::interrupt::with_lock_timeout;
 use crate::mount::clean::LOCK_TIMEOUT;
 use crate::mount::in_use;
 use crate::types::options::Replay;

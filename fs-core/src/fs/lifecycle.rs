@@ -10,12 +10,12 @@ use futures_util::future::{Either, join, select};
 use tokio::sync::watch;
 
 use super::{Fs, MountOptions, OpFuture, shipping};
-use crate::env::Env;
 use crate::error::FsError;
+use crate::glock::interrupt::with_lock_timeout;
 use crate::glock::service::{LocalLocks, LockService};
-use crate::interrupt::with_lock_timeout;
 use crate::mount;
 use crate::peers::{demote, node_glock};
+use crate::types::env::Env;
 use crate::types::fast::boxed;
 
 impl Fs {

@@ -1,10 +1,10 @@
 //! Provides the operations that list a directory.
 
 use super::{Fs, OpFuture};
-use crate::atime::Atime;
 use crate::error::FsError;
 use crate::types::fast::boxed;
 use crate::types::{Attr, DirEntry, InodeNo};
+use crate::volume::atime::Atime;
 use crate::{ops, prefetch};
 
 impl Fs {

@@ -1,13 +1,13 @@
 //! Provides the scrub, which checks a mounted volume.
 
 use super::{Fs, OpFuture};
+use crate::check::scrub::{self, Scrub};
 use crate::error::FsError;
-use crate::scrub::{self, Scrub};
 use crate::types::options::Replay;
 
 impl Fs {
     /// Checks the volume while it is in use. Corrupt and unreadable blocks are not errors, but findings in `scrub`. The
-    /// host [interrupts](crate::interrupt::interruptible) it to cancel it, and must do so before an unmount.
+    /// host [interrupts](crate::glock::interrupt::interruptible) it to cancel it, and must do so before an unmount.
     ///
     /// # Errors
     /// `Interrupted`, and as [`Fs::can_scrub`].

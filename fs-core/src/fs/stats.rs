@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use super::Fs;
+use crate::disk::unreadable::UnreadableBlock;
+use crate::glock::interrupt::with_lock_timeout;
 use crate::glock::service::{Mode, Name};
-use crate::interrupt::with_lock_timeout;
 use crate::stats::{ContendedLock, PeerStats, Stats};
-use crate::unreadable::UnreadableBlock;
 
 /// How long a peer may take to send its statistics.
 const PEER_TIMEOUT: Duration = Duration::from_millis(500);
@@ -19,7 +19,7 @@ impl Fs {
 
     /// The blocks whose last read on this node failed, by address. A block leaves the list when this node reads,
     /// overwrites or frees it. The list has at most
-    /// [`UNREADABLE_BLOCKS_MAX`](crate::unreadable::UNREADABLE_BLOCKS_MAX).
+    /// [`UNREADABLE_BLOCKS_MAX`](crate::disk::unreadable::UNREADABLE_BLOCKS_MAX).
     pub fn unreadable_blocks(&self) -> Vec<UnreadableBlock> {
         self.volume.disk.unreadable.list()
     }

@@ -16,11 +16,11 @@ use parking_lot::Mutex;
 use super::Glocks;
 use super::hold::{CONTENDED_FOR, CONTENDED_MAX};
 use super::service::{Kind, Mode, Name};
-use crate::bounded::BoundedMap;
 use crate::error::FsError;
 use crate::format::block_size::BlockSize;
 use crate::format::dinode::Dinode;
-use crate::grant_seq::GrantSeq;
+use crate::types::bounded::BoundedMap;
+use crate::types::grant_seq::GrantSeq;
 use crate::types::{Attr, BlockAddr, InodeNo};
 
 /// The fields of a dinode that a delegation covers.

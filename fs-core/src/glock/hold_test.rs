@@ -7,10 +7,10 @@ use std::pin::Pin;
 use futures_util::poll;
 
 use super::*;
-use crate::env::Env;
 use crate::format::log::Writer;
 use crate::glock::service::{AcquireFuture, DemoteQueue, Grant, JournalWriters, LockService};
 use crate::types::Timestamp;
+use crate::types::env::Env;
 
 const NAME: Name = Name { kind: Kind::Inode, number: 17 };
 const MS: Duration = Duration::from_millis(1);

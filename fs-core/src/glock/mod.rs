@@ -32,6 +32,7 @@ pub mod calls;
 mod deferred;
 pub(crate) mod delegations;
 mod hold;
+pub mod interrupt;
 mod pace;
 pub(crate) mod payload;
 mod peer_access;
@@ -50,10 +51,10 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
-use crate::bounded::BoundedMap;
 use crate::error::FsError;
-use crate::grant_seq::{GrantCounter, GrantSeq};
-use crate::interrupt;
+use crate::types::bounded::BoundedMap;
+use crate::types::grant_seq::{GrantCounter, GrantSeq};
+
 use crate::stats::ContentionTable;
 use crate::types::InodeNo;
 use crate::types::fast::{HashMap, make_room, shrink};

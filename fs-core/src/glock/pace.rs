@@ -16,8 +16,8 @@ use parking_lot::Mutex;
 use super::Glocks;
 use super::hold::{BUSY_CHANGES, CONTENDED_MAX, MOMENT};
 use super::service::Name;
-use crate::bounded::BoundedMap;
 use crate::types::InodeNo;
+use crate::types::bounded::BoundedMap;
 
 /// The run of a busy file, and that of a server's only requester. It is longer, because threads that all pause make
 /// shorter runs together by chance.

@@ -13,10 +13,10 @@ use parking_lot::Mutex;
 
 use super::service::{Kind, Mode, Name};
 use super::{GlockGuard, Glocks};
-use crate::blocks::{BlockImage, Blocks};
 use crate::cache::Cache;
+use crate::disk::blocks::{BlockImage, Blocks};
 use crate::format::meta;
-use crate::grant_seq::GrantSeq;
+use crate::types::grant_seq::GrantSeq;
 use crate::types::{BlockAddr, InodeNo};
 
 /// The most blocks of file data in a payload. A small write touches no more.

@@ -8,7 +8,7 @@ use super::calls::CallChannel;
 use super::service::{CacheInvalidation, DemoteQueue, JournalWriters, Kind, LockService, Mode, Name};
 use super::{GlockGuard, Glocks};
 use crate::error::FsError;
-use crate::interrupt;
+use crate::glock::interrupt;
 
 impl Glocks {
     /// This node and its current peers. `None` in single-node mode.

@@ -7,7 +7,7 @@ use tokio::sync::oneshot;
 
 use super::served::ServedRun;
 use super::service::{Mode, Name};
-use crate::grant_seq::GrantSeq;
+use crate::types::grant_seq::GrantSeq;
 
 pub(super) struct GlockState {
     /// The mode that the cluster has granted to this node.

@@ -5,7 +5,7 @@
 //! takes all remembered glocks in the lock order, and holds them. Each restart adds one, so their number bounds the
 //! restarts.
 //!
-//! As in [`crate::interrupt`], the state is kept in a thread-local variable while the operation is polled.
+//! As in [`crate::glock::interrupt`], the state is kept in a thread-local variable while the operation is polled.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;

@@ -9,8 +9,8 @@ use parking_lot::Mutex;
 
 use super::calls::Session;
 use super::hold::{CONTENDED_FOR, CONTENDED_MAX};
-use crate::bounded::BoundedMap;
 use crate::types::InodeNo;
+use crate::types::bounded::BoundedMap;
 
 /// How long a change determines the route. It includes the waits for glocks, which take seconds if
 /// five nodes take turns on a saturated disk. With a shorter time, slow turns would end the shipping and cause more.

@@ -1,6 +1,6 @@
 //! Marks an operation as a peer's shipped change, so that the code which also serves local programs can tell.
 //!
-//! As in [`crate::interrupt`], the state is kept in a thread-local variable while the operation is polled.
+//! As in [`crate::glock::interrupt`], the state is kept in a thread-local variable while the operation is polled.
 //!
 //! A failure of this node undoes such a change until it is committed, and only its requester learns of that. So no
 //! other operation may see it earlier: each holder of an inode glock first waits for the commit. Further changes for
@@ -21,7 +21,7 @@ use super::service::{Kind, Mode, Name};
 use super::{GlockGuard, Glocks};
 use crate::error::FsError;
 use crate::format::receipt::{CallId, Outcome};
-use crate::interrupt::unless_interrupted;
+use crate::glock::interrupt::unless_interrupted;
 
 /// A peer's change that this node is executing.
 pub(crate) struct ServedChange {

@@ -1,7 +1,7 @@
 //! Preallocates blocks for a range of a file. The format has no unwritten extents, so the device zeroes each block
 //! before the transaction that adds it to the file.
 
-use crate::blocks::{BlockImage, Blocks};
+use crate::disk::blocks::{BlockImage, Blocks};
 use crate::error::FsError;
 use crate::format::dinode::Dinode;
 use crate::inode::{content, map};

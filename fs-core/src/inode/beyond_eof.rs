@@ -7,11 +7,11 @@
 
 use std::sync::Arc;
 
-use crate::blocks::{BlockImage, Blocks};
+use crate::disk::blocks::{BlockImage, Blocks};
 use crate::error::{CorruptKind, FsError};
 use crate::format::dinode::Dinode;
-use crate::inode::map::Extent;
-use crate::inode::{content, map};
+use crate::inode::content;
+use crate::inode::map::{self, Extent};
 use crate::stage::Stage;
 use crate::types::BlockAddr;
 use crate::volume::Volume;

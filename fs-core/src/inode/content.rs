@@ -5,13 +5,13 @@ use std::sync::Arc;
 
 use block::device::IoBuf;
 
-use crate::blocks::{BlockImage, Blocks, Edit};
 use crate::cache::CacheView;
+use crate::disk::blocks::{BlockImage, Blocks, Edit};
 use crate::error::{CorruptKind, FsError};
 use crate::format::dinode::{self, Dinode};
 use crate::format::meta::BlockKind;
 use crate::inode::map::{self, Extent};
-use crate::ranges::RangeAccess;
+use crate::inode::ranges::RangeAccess;
 use crate::stage::Stage;
 use crate::types::lock::Name;
 use crate::types::options::DataOrder;

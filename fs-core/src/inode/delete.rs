@@ -4,17 +4,16 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 
-use crate::blocks::Edit;
 use crate::dir;
+use crate::disk::blocks::Edit;
 use crate::error::{CorruptKind, FsError};
 use crate::format::dinode::{Dinode, flags};
 use crate::format::meta::BlockKind;
 use crate::format::rgrp::BlockState;
-use crate::glock::GlockGuard;
-use crate::glock::served;
+use crate::glock::interrupt::{InterruptibleSteps, unless_interrupted, with_lock_timeout, yield_now};
 use crate::glock::service::{Mode, Name};
+use crate::glock::{GlockGuard, served};
 use crate::inode::truncate;
-use crate::interrupt::{InterruptibleSteps, unless_interrupted, with_lock_timeout, yield_now};
 use crate::quota::directory;
 use crate::stage::Stage;
 use crate::types::{FileKind, InodeNo};

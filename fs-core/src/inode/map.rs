@@ -7,7 +7,7 @@ use super::tree::push;
 pub use super::tree::{Extent, capacity_blocks, extent_at, extents, missing_blocks};
 pub(crate) use super::tree::{PointerArray, child, digit, root, span};
 use crate::alloc::reservation::{AllocRequest, BlockReservation, Purpose};
-use crate::blocks::{BlockImage, Blocks, Edit};
+use crate::disk::blocks::{BlockImage, Blocks, Edit};
 use crate::error::{CorruptKind, FsError};
 use crate::format::dinode::{self, Dinode};
 use crate::format::indirect::{self, FIRST_IN_DINODE, FIRST_IN_INDIRECT};

@@ -8,6 +8,7 @@ pub(crate) mod freeing;
 pub mod map;
 pub(crate) mod placement;
 pub mod punch;
+pub(crate) mod ranges;
 pub mod refs;
 pub(crate) mod tree;
 pub mod truncate;

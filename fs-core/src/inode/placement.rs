@@ -3,7 +3,7 @@
 use super::tree::{self, Extent};
 use crate::alloc::group::{SparseChunk, WINDOW_BLOCKS};
 use crate::alloc::reservation::{AllocRequest, BlockLayout, Purpose};
-use crate::blocks::Blocks;
+use crate::disk::blocks::Blocks;
 use crate::error::FsError;
 use crate::format::dinode::{Dinode, flags};
 use crate::stage::Stage;

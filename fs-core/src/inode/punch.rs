@@ -3,7 +3,7 @@
 //! Each transaction leaves a consistent file with a larger hole, so the inode needs no flag and a crash leaves nothing
 //! to finish. Pointer arrays that become empty are freed too.
 
-use crate::blocks::{Blocks, Edit};
+use crate::disk::blocks::{Blocks, Edit};
 use crate::error::FsError;
 use crate::format::dinode::Dinode;
 use crate::format::indirect;

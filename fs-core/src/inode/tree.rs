@@ -4,7 +4,7 @@
 //! number in base "pointers per indirect block" are the indices from the root down; the top digit indexes the dinode's
 //! own array.
 
-use crate::blocks::{BlockImage, Blocks};
+use crate::disk::blocks::{BlockImage, Blocks};
 use crate::error::{CorruptKind, FsError};
 use crate::format::block_size::BlockSize;
 use crate::format::dinode::Dinode;

@@ -3,15 +3,15 @@
 //! The first transaction sets the new size and the flag `TRUNC_IN_PROG`; the last one clears the flag. After a crash
 //! between them the size is correct, and the flag makes the next operation that changes the file finish the truncation.
 
-use crate::blocks::{Blocks, Edit};
+use crate::disk::blocks::{Blocks, Edit};
 use crate::error::{CorruptKind, FsError, unless_unreadable};
 use crate::format::dinode::{Dinode, flags};
 use crate::format::indirect;
 use crate::format::meta::BlockKind;
 use crate::glock::GlockGuard;
+use crate::glock::interrupt::yield_now;
 use crate::glock::service::Mode;
 use crate::inode::map::{self, PointerArray};
-use crate::interrupt::yield_now;
 use crate::stage::Stage;
 use crate::types::{BlockAddr, FileKind, InodeNo};
 use crate::volume::Volume;

@@ -8,7 +8,7 @@ use super::owner::{Owner, OwnerKind};
 use super::pending::PendingChanges;
 use super::runs::BlockRuns;
 use crate::alloc::rgrps::BitRun;
-use crate::blocks::BlockImage;
+use crate::disk::blocks::BlockImage;
 use crate::format::log::StatfsDelta;
 use crate::format::system_files::RawQuotaChange;
 use crate::quota::{QuotaId, QuotaKind};

@@ -10,7 +10,7 @@ use std::ops::Range;
 use block::device::IoBuf;
 
 use super::owner::Owner;
-use crate::blocks::BlockImage;
+use crate::disk::blocks::BlockImage;
 use crate::format::block_size::BlockSize;
 use crate::format::log::{self, DESCRIPTOR_BYTES, DescriptorKind};
 use crate::format::meta::{self, BlockKind};

@@ -16,11 +16,11 @@ use super::runs::BlockRuns;
 use super::writeback::DataBatch;
 use crate::alloc::rgrps::BitRun;
 use crate::disk::WRITES_MAX;
+use crate::disk::health::Health;
 use crate::error::FsError;
 use crate::format::log::{self, NewHeader, StatfsDelta};
 use crate::format::orphan_groups::OrphanGroups;
 use crate::format::{dinode, meta, system_files};
-use crate::health::Health;
 use crate::types::BlockAddr;
 
 /// Why a header is written.

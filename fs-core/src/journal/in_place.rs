@@ -20,7 +20,7 @@ use zerocopy::{FromBytes, IntoBytes};
 
 use super::log::{Journal, State};
 use super::pending::{Scope, owner_of};
-use crate::blocks::BlockImage;
+use crate::disk::blocks::BlockImage;
 use crate::error::FsError;
 use crate::format::dinode::{Dinode, HEADER_BYTES, RawDinode};
 use crate::format::meta::{self, RawMetaHeader};

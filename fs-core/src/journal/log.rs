@@ -38,14 +38,14 @@ use super::runs::BlockRuns;
 use super::sync::Syncs;
 use super::writeback::DataWriteLocks;
 use crate::alloc::rgrps::{BitRun, Rgrps};
-use crate::blocks::BlockImage;
 use crate::cache::Cache;
 use crate::disk::Disk;
-use crate::env::Env;
+use crate::disk::blocks::BlockImage;
 use crate::error::FsError;
 use crate::format::block_size::BlockSize;
 use crate::format::log::{StatfsDelta, Writer};
 use crate::format::orphan_groups::OrphanGroups;
+use crate::types::env::Env;
 use crate::types::fast::HashMap;
 use crate::types::{BlockAddr, InodeNo};
 

@@ -13,7 +13,7 @@ use super::encode::{Encoder, LogImage};
 use super::extents::{Extent, JournalMap};
 use super::owner::{Owner, OwnerKind};
 use super::recover::Recovery;
-use crate::blocks::BlockImage;
+use crate::disk::blocks::BlockImage;
 use crate::format::block_size::BlockSize;
 use crate::format::log::{self, NewHeader, StatfsDelta, Writer, flags};
 use crate::format::meta::{self, BlockKind};

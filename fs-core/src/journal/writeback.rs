@@ -9,8 +9,8 @@ use tokio::sync::{Mutex, MutexGuard, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 use super::log::{DATA_BLOCKS_MAX, Journal, State};
 use super::pace::{BACKLOG_BATCHES, BATCH_BLOCKS_MIN};
-use crate::blocks::BlockImage;
 use crate::disk::WRITES_MAX;
+use crate::disk::blocks::BlockImage;
 use crate::error::FsError;
 use crate::types::{BlockAddr, InodeNo};
 

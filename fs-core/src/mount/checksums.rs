@@ -5,10 +5,10 @@ use std::sync::Arc;
 use block::device::BlockDevice;
 
 use crate::check::checksums;
-use crate::env::Env;
 use crate::error::FsError;
 use crate::glock::Glocks;
 use crate::glock::service::{Mode, Name};
+use crate::types::env::Env;
 use crate::types::options::MountOptions;
 
 /// Returns whether the checksums are valid again. The caller holds the mount glock, has replayed the journals, and has

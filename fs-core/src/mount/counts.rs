@@ -5,15 +5,15 @@ use std::time::Duration;
 use zerocopy::FromBytes;
 
 use super::system::SystemInodes;
-use crate::blocks::{Blocks, Edit, read_dinode};
+use crate::disk::blocks::{Blocks, Edit, read_dinode};
 use crate::error::{CorruptKind, FsError, unless_unreadable};
 use crate::format::dinode;
 use crate::format::log::StatfsDelta;
 use crate::format::meta::BlockKind;
 use crate::format::system_files::RawStatfs;
 use crate::glock::GlockGuard;
+use crate::glock::interrupt::{self, InterruptibleSteps, with_lock_timeout};
 use crate::glock::service::{Mode, Name};
-use crate::interrupt::{self, InterruptibleSteps, with_lock_timeout};
 use crate::mount::{jindex, orphan_scan};
 use crate::ops::free_status;
 use crate::quota::{directory, leftover};

@@ -9,10 +9,10 @@ use futures_util::future::select;
 use futures_util::stream::FuturesUnordered;
 use tokio::sync::Semaphore;
 
-use crate::env::Env;
 use crate::glock::Glocks;
+use crate::glock::interrupt::{Interrupt, interruptible};
 use crate::glock::service::{Mode, Name};
-use crate::interrupt::{Interrupt, interruptible};
+use crate::types::env::Env;
 
 /// How long nodes may take to add a journal.
 const ADD_JOURNAL_TIMEOUT: Duration = Duration::from_secs(60);

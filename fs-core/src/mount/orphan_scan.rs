@@ -3,8 +3,8 @@
 
 use crate::error::{FsError, unless_unreadable};
 use crate::format::orphan_groups::OrphanGroups;
+use crate::glock::interrupt;
 use crate::glock::service::{Mode, Name};
-use crate::interrupt;
 use crate::journal::head;
 use crate::mount::journals;
 use crate::volume::{Volume, groups};

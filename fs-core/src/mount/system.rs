@@ -2,9 +2,9 @@
 
 use block::device::{BlockDevice, IoBuf};
 
-use crate::blocks::read_dinode;
 use crate::cache::Cache;
 use crate::dir;
+use crate::disk::blocks::read_dinode;
 use crate::error::{CorruptKind, FsError};
 use crate::format::dinode::{self, Dinode};
 use crate::format::superblock::{self, Superblock};

@@ -1,13 +1,13 @@
 //! Keeps ACLs and file modes consistent when an ACL is set, on chmod, and for new inodes.
 
-use crate::acl::{self, Acl};
-use crate::blocks::Blocks;
+use crate::disk::blocks::Blocks;
 use crate::error::{CorruptKind, FsError};
 use crate::format::dinode::Dinode;
 use crate::format::xattr::Namespace;
 use crate::stage::Stage;
 use crate::types::{Caller, FileKind, Setgid};
 use crate::volume::Volume;
+use crate::xattr::acl::{self, Acl};
 use crate::xattr::{self, XattrName, change};
 
 const ACCESS: XattrName<'static> = XattrName { namespace: Namespace::System, text: acl::ACCESS };

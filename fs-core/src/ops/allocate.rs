@@ -2,14 +2,14 @@
 
 use std::ops::Range;
 
-use crate::blocks::{Blocks, Edit};
+use crate::disk::blocks::{Blocks, Edit};
 use crate::error::FsError;
 use crate::format::dinode::{Dinode, flags};
 use crate::format::meta::BlockKind;
 use crate::glock::GlockGuard;
+use crate::glock::interrupt::{InterruptibleSteps, yield_now};
 use crate::glock::service::Mode;
 use crate::inode::{allocate, beyond_eof, content, map, punch, truncate};
-use crate::interrupt::{InterruptibleSteps, yield_now};
 use crate::mount::counts;
 use crate::ops::attrs::{check_changeable, check_privileges, drop_privileges};
 use crate::ops::data::check_regular;

@@ -2,14 +2,13 @@
 
 use std::sync::atomic::Ordering;
 
-use crate::blocks::Edit;
+use crate::disk::blocks::Edit;
 use crate::error::FsError;
 use crate::format::dinode::{Dinode, flags};
 use crate::format::meta::BlockKind;
 use crate::format::xattr::Namespace;
-use crate::glock::GlockGuard;
-use crate::glock::served;
 use crate::glock::service::Mode;
+use crate::glock::{GlockGuard, served};
 use crate::inode::{beyond_eof, truncate};
 use crate::ops::space_retry::SpaceRetry;
 use crate::ops::{acls, glimpse};

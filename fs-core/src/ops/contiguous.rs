@@ -3,13 +3,13 @@
 
 use block::device::{Durability, IoBuf};
 
-use crate::blocks::Edit;
 use crate::dir::{self, Link};
+use crate::disk::blocks::Edit;
 use crate::error::FsError;
 use crate::format::dinode::{Dinode, flags};
+use crate::format::geometry::ALIGN_BYTES;
 use crate::format::log::StatfsDelta;
 use crate::format::meta::BlockKind;
-use crate::geometry::ALIGN_BYTES;
 use crate::glock::service::Mode;
 use crate::inode::map;
 use crate::ops::create::add_entry;

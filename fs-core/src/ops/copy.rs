@@ -1,6 +1,6 @@
 //! Implements copy_file_range(2): copies between files without passing the data through the caller.
 
-use crate::blocks::{Blocks, Edit};
+use crate::disk::blocks::{Blocks, Edit};
 use crate::error::FsError;
 use crate::format::dinode::Dinode;
 use crate::format::meta::BlockKind;

@@ -2,15 +2,15 @@
 
 use std::time::Duration;
 
-use crate::blocks::Edit;
 use crate::dir::{self, Link};
+use crate::disk::blocks::Edit;
 use crate::error::FsError;
 use crate::format::dinode::{self, Dinode, flags};
 use crate::format::meta::BlockKind;
 use crate::format::rgrp::BlockState;
 use crate::glock::GlockGuard;
+use crate::glock::interrupt::with_lock_timeout;
 use crate::glock::service::{Mode, Name};
-use crate::interrupt::with_lock_timeout;
 use crate::ops::acls;
 use crate::ops::attrs::{check_changeable, check_not_immutable};
 use crate::ops::lookup::{CHILD_LOCK_TIMEOUT, check_directory, find, follow_entry};
@@ -341,7 +341,7 @@ fn new_dinode(
     creator: Caller,
     new: New<'_>,
 ) -> Dinode {
-    use crate::blocks::Blocks;
+    use crate::disk::blocks::Blocks;
     let kind = new.kind();
     // A setgid directory passes on its group, and to subdirectories also the setgid bit.
     let inherits_group = dir.permissions & 0o2000 != 0;

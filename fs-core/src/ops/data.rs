@@ -1,22 +1,22 @@
 //! Implements read, write and seek on regular files, and the update of access times.
 
-use crate::atime::{Atime, AtimePolicy};
-use crate::blocks::Edit;
+use crate::disk::blocks::Edit;
 use crate::error::FsError;
 use crate::format::dinode::{Dinode, flags};
 use crate::format::meta::BlockKind;
 use crate::glock::service::{Mode, Name};
 use crate::glock::{GlockGuard, served};
+use crate::inode::ranges::RangeAccess;
 use crate::inode::{beyond_eof, content, map, truncate};
 use crate::ops::attrs::{check_changeable, check_privileges, drop_privileges};
 use crate::ops::deferred;
 use crate::ops::overwrite::{DINODE, overwrite};
 use crate::ops::space_retry::SpaceRetry;
 use crate::prefetch::data as prefetch;
-use crate::ranges::RangeAccess;
 use crate::stage::Stage;
 use crate::types::read_data::ReadData;
 use crate::types::{Caller, FileKind, InodeNo, SeekTarget, WriteFlags};
+use crate::volume::atime::{Atime, AtimePolicy};
 use crate::volume::{Volume, touch};
 
 /// The age, in seconds, at which `relatime` always updates an access time.

@@ -8,8 +8,8 @@ use std::time::Duration;
 use futures_util::future::join_all;
 
 use crate::error::FsError;
+use crate::glock::interrupt::with_lock_timeout;
 use crate::glock::service::{Mode, Name};
-use crate::interrupt::with_lock_timeout;
 use crate::volume::Volume;
 
 /// How long a peer may take to reply.

@@ -1,6 +1,6 @@
 //! Reads and sets inode flags (chattr(1)).
 
-use crate::blocks::Edit;
+use crate::disk::blocks::Edit;
 use crate::error::FsError;
 use crate::format::dinode::{Dinode, flags};
 use crate::format::meta::BlockKind;

@@ -11,8 +11,8 @@ use zerocopy::little_endian::{U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes};
 
 use crate::error::{FsError, unless_unreadable};
+use crate::glock::interrupt::with_lock_timeout;
 use crate::glock::service::Name;
-use crate::interrupt::with_lock_timeout;
 use crate::mount::jindex;
 use crate::volume::Volume;
 

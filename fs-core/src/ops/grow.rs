@@ -7,13 +7,13 @@
 use block::device::{Durability, IoBuf};
 use zerocopy::IntoBytes;
 
-use crate::blocks::Edit;
+use crate::disk::blocks::Edit;
 use crate::error::FsError;
 use crate::format::dinode::flags;
+use crate::format::geometry::{ALIGN_BYTES, RgrpShape, rgrp_bytes_default};
 use crate::format::log::StatfsDelta;
 use crate::format::meta::{self, BlockKind};
 use crate::format::rgrp::{RgrpHeader, RgrpLocation};
-use crate::geometry::{ALIGN_BYTES, RgrpShape, rgrp_bytes_default};
 use crate::glock::service::{Mode, Name};
 use crate::inode::content;
 use crate::mount::counts;
@@ -21,8 +21,7 @@ use crate::ops::device_size::{self, Unreported};
 use crate::ops::journals;
 use crate::stage::Stage;
 use crate::types::BlockAddr;
-use crate::volume::groups;
-use crate::volume::{Volume, touch};
+use crate::volume::{Volume, groups, touch};
 
 /// The most resource groups that one transaction adds.
 const GROUPS_MAX: usize = 1024;

@@ -8,8 +8,8 @@ use std::pin::pin;
 use block::device::{Durability, IoBuf};
 use futures_util::StreamExt;
 
-use crate::blocks::{Blocks, Edit};
 use crate::dir::Link;
+use crate::disk::blocks::{Blocks, Edit};
 use crate::error::FsError;
 use crate::format::dinode::{Dinode, flags};
 use crate::format::log::{self, NewHeader};

@@ -2,14 +2,14 @@
 
 use std::time::Duration;
 
-use crate::blocks::Blocks;
 use crate::dir::{self, Link};
+use crate::disk::blocks::Blocks;
 use crate::error::{CorruptKind, FsError};
 use crate::format::dinode::{self, Dinode};
 use crate::format::meta::BlockKind;
 use crate::glock::GlockGuard;
+use crate::glock::interrupt::with_lock_timeout;
 use crate::glock::service::{Mode, Name};
-use crate::interrupt::with_lock_timeout;
 use crate::ops::{glimpse, handle, statahead};
 use crate::prefetch::scan as prefetch;
 use crate::types::{Attr, FileKind, InodeNo};

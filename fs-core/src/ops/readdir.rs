@@ -1,6 +1,5 @@
 //! Implements readdir and readdirplus.
 
-use crate::atime::Atime;
 use crate::error::{CorruptKind, FsError};
 use crate::format::dinode::Dinode;
 use crate::glock::service::{Mode, Name};
@@ -10,6 +9,7 @@ use crate::ops::statahead;
 use crate::prefetch::scan as prefetch;
 use crate::types::{Attr, DirEntry, InodeNo};
 use crate::volume::Volume;
+use crate::volume::atime::Atime;
 
 /// The number of directory entries that are read at once.
 const BATCH: usize = 256;

@@ -3,15 +3,14 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::blocks::Edit;
 use crate::dir::{self, Link};
+use crate::disk::blocks::Edit;
 use crate::error::FsError;
 use crate::format::dinode::Dinode;
 use crate::format::meta::BlockKind;
-use crate::glock::GlockGuard;
-use crate::glock::served;
+use crate::glock::interrupt::with_lock_timeout;
 use crate::glock::service::{Mode, Name};
-use crate::interrupt::with_lock_timeout;
+use crate::glock::{GlockGuard, served};
 use crate::ops::attrs::{check_changeable, check_not_immutable, check_sticky};
 use crate::ops::child::{Below, lineage};
 use crate::ops::create::{New, StagedInode, stage_inode};

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use crate::alloc::trim::TrimExclusionGuard;
 use crate::error::FsError;
+use crate::glock::interrupt::{unless_interrupted, with_lock_timeout};
 use crate::glock::served;
-use crate::interrupt::{unless_interrupted, with_lock_timeout};
 use crate::ops::free_status::{FreeWatch, POLL_INTERVAL};
 use crate::volume::Volume;
 pub use crate::volume::free_timeout::PeerFreeTimeout;

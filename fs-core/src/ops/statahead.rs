@@ -11,8 +11,8 @@ use parking_lot::Mutex;
 
 use crate::dir;
 use crate::format::dinode::Dinode;
+use crate::glock::interrupt::with_lock_timeout;
 use crate::glock::service::{Mode, Name};
-use crate::interrupt::with_lock_timeout;
 use crate::ops::glimpse;
 use crate::prefetch::scan as prefetch;
 use crate::types::{Attr, InodeNo};

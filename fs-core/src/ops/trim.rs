@@ -4,11 +4,11 @@ use std::ops::Range;
 
 use crate::error::FsError;
 use crate::format::rgrp::RgrpLocation;
-use crate::freeze_barrier::ChangePermit;
-use crate::interrupt::{InterruptibleSteps, unless_interrupted};
+use crate::glock::interrupt::{InterruptibleSteps, unless_interrupted};
 use crate::ops::allocate::ShouldContinue;
 use crate::stage::Stage;
 use crate::types::Capabilities;
+use crate::volume::freeze_barrier::ChangePermit;
 use crate::volume::{Volume, groups};
 
 /// The approximate size of a batch, whose blocks are unavailable during their discard. It is small enough that

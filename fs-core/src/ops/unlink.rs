@@ -1,7 +1,7 @@
 //! Implements unlink and rmdir.
 
-use crate::blocks::Edit;
 use crate::dir;
+use crate::disk::blocks::Edit;
 use crate::error::FsError;
 use crate::format::dinode::Dinode;
 use crate::format::meta::BlockKind;

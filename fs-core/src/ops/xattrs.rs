@@ -3,8 +3,7 @@
 //! The kernel has already checked the caller's access to the namespace (xattr(7)). This file checks the rules that
 //! depend on the volume and the inode.
 
-use crate::acl;
-use crate::blocks::Edit;
+use crate::disk::blocks::Edit;
 use crate::error::FsError;
 use crate::format::dinode::Dinode;
 use crate::format::meta::BlockKind;
@@ -16,7 +15,7 @@ use crate::prefetch::{tree, xattrs as prefetch};
 use crate::stage::Stage;
 use crate::types::{Caller, FileKind, InodeNo, SetXattr, XattrMode};
 use crate::volume::Volume;
-use crate::xattr::{self, XattrName, change};
+use crate::xattr::{self, XattrName, acl, change};
 
 /// Whether `text` names an ACL and ACLs are enabled. The `system.` namespace supports nothing else.
 fn is_acl(volume: &Volume, text: &[u8]) -> bool {

@@ -1,6 +1,7 @@
 //! Recognises the access patterns that [prefetching](crate::prefetch) serves. It does no I/O, and its state is only a
 //! hint.
 
+pub(crate) mod data_runs;
 pub(crate) mod readdir_scans;
 pub(crate) mod streams;
 pub(crate) mod tree_walks;
@@ -12,8 +13,8 @@ use std::sync::{Arc, OnceLock};
 use parking_lot::Mutex;
 use tokio::sync::{OwnedMutexGuard, mpsc};
 
-use crate::grant_seq::GrantSeq;
 use crate::types::InodeNo;
+use crate::types::grant_seq::GrantSeq;
 
 #[derive(Default)]
 pub(crate) struct Patterns {

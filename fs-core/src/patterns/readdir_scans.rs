@@ -4,8 +4,8 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use crate::bounded::BoundedMap;
 use crate::types::InodeNo;
+use crate::types::bounded::BoundedMap;
 
 /// The number of contiguous block addresses that form a neighbourhood: one for each bit of its bitmap.
 const SPAN: u64 = u128::BITS as u64;

@@ -14,8 +14,8 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use super::readdir_scans::Neighbourhoods;
-use crate::bounded::BoundedMap;
 use crate::types::InodeNo;
+use crate::types::bounded::BoundedMap;
 
 /// The number of threads that are tracked at once.
 const WALKS_MAX: usize = 8;

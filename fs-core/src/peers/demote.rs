@@ -15,10 +15,10 @@ use zerocopy::IntoBytes;
 use super::{deferred, inode, node_glock};
 use crate::error::FsError;
 use crate::glock::GlockGuard;
+use crate::glock::interrupt::with_lock_timeout;
 use crate::glock::service::{
     BACKGROUND_DEMOTIONS_MAX, DemoteRequest, GlimpseRequest, Kind, Mode, Name, NoInvalidation,
 };
-use crate::interrupt::with_lock_timeout;
 use crate::journal::owner::{Owner, OwnerKind};
 use crate::ops::free_status::FreeStatus;
 use crate::ops::{device_size, glimpse};

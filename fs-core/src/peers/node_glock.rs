@@ -10,9 +10,9 @@
 //! it.
 
 use crate::error::{FsError, one_line};
-use crate::freeze;
 use crate::glock::GlockGuard;
 use crate::glock::service::{Mode, Name};
+use crate::mount::freeze;
 use crate::ops::journals::{self, When};
 use crate::volume::Volume;
 

@@ -13,9 +13,9 @@ use tokio::sync::mpsc;
 
 use crate::error::FsError;
 use crate::glock::service::{Mode, Name};
-use crate::grant_seq::GrantSeq;
 use crate::patterns::{PrefetchJob, PrefetchTarget};
 use crate::types::InodeNo;
+use crate::types::grant_seq::GrantSeq;
 use crate::volume::Volume;
 
 /// The most jobs that run at once, and the most that wait. Further ones are dropped.

@@ -18,13 +18,13 @@ use super::scan;
 use crate::dir::{self, Link};
 use crate::error::FsError;
 use crate::format::dinode::Dinode;
+use crate::glock::interrupt::with_lock_timeout;
 use crate::glock::service::{Mode, Name};
 use crate::glock::{GlockGuard, served};
-use crate::grant_seq::GrantSeq;
 use crate::inode::refs::RefGuard;
-use crate::interrupt::with_lock_timeout;
 use crate::patterns::PrefetchJob;
 use crate::patterns::tree_walks::TreeWalk;
+use crate::types::grant_seq::GrantSeq;
 use crate::types::{DirEntry, FileKind, InodeNo};
 use crate::volume::Volume;
 

@@ -7,8 +7,8 @@ use super::charge::Postings;
 use super::{Quota, QuotaId, QuotaRecord};
 use crate::alloc::avail::Avail;
 use crate::error::FsError;
-use crate::grant_seq::GrantSeq;
 use crate::types::BlockAddr;
+use crate::types::grant_seq::GrantSeq;
 
 /// On a shared mount, a node folds once its pending change reaches 1/`PENDING_SHARE` of an account's remaining quota.
 pub(super) const PENDING_SHARE: u64 = 8;

@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering;
 use zerocopy::IntoBytes;
 
 use super::{QuotaId, QuotaRecord, file, leftover, load};
-use crate::blocks::{Blocks, Edit};
+use crate::disk::blocks::{Blocks, Edit};
 use crate::error::FsError;
 use crate::format::dinode::flags;
 use crate::format::directory_quota::{

@@ -6,7 +6,7 @@
 use zerocopy::{FromBytes, FromZeros, IntoBytes};
 
 use super::{QuotaId, QuotaKind, QuotaRecord};
-use crate::blocks::{BlockImage, Blocks, Edit};
+use crate::disk::blocks::{BlockImage, Blocks, Edit};
 use crate::error::{CorruptKind, FsError};
 use crate::format::dinode::{self, Dinode, flags};
 use crate::format::meta::BlockKind;

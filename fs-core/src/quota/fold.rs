@@ -1,12 +1,12 @@
 //! Folds pending quota changes: moves them from this node's change file into the quota file.
 
 use super::{QuotaId, QuotaRecord, file, load};
-use crate::blocks::Edit;
+use crate::disk::blocks::Edit;
 use crate::error::FsError;
 use crate::format::dinode::flags;
 use crate::format::meta::BlockKind;
+use crate::glock::interrupt::InterruptibleSteps;
 use crate::glock::service::{Mode as LockMode, Name};
-use crate::interrupt::InterruptibleSteps;
 use crate::stage::Stage;
 use crate::types::InodeNo;
 use crate::volume::Volume;

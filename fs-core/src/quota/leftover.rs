@@ -4,14 +4,14 @@ use zerocopy::{FromBytes, FromZeros, IntoBytes};
 
 use super::changes::{ChangeFile, SLOT_BYTES, offset_in_block, slots_per_block};
 use super::{QuotaId, QuotaKind, fold, load};
-use crate::blocks::{Blocks, Edit, read_dinode};
+use crate::disk::blocks::{Blocks, Edit, read_dinode};
 use crate::error::{CorruptKind, FsError};
 use crate::format::dinode::Dinode;
 use crate::format::meta::{self, BlockKind};
 use crate::format::system_files::{QUOTA_CHANGE_BYTES, QUOTA_CHANGE_BYTES_MAX, RawQuotaChange};
+use crate::glock::interrupt::InterruptibleSteps;
 use crate::glock::service::{Mode, Name};
 use crate::inode::map;
-use crate::interrupt::InterruptibleSteps;
 use crate::stage::Stage;
 use crate::types::{BlockAddr, InodeNo};
 use crate::volume::Volume;

@@ -6,7 +6,7 @@ use super::state::{AccountRefs, QUOTAS_WITH_TIMEOUT};
 use super::{QuotaId, QuotaRecord, file};
 use crate::error::FsError;
 use crate::glock::service::{Mode as LockMode, Name};
-use crate::grant_seq::GrantSeq;
+use crate::types::grant_seq::GrantSeq;
 use crate::volume::Volume;
 
 /// Loads accounts, and keeps them in memory while the result exists. The caller must not hold the quota glock unless

@@ -10,12 +10,12 @@ use parking_lot::Mutex;
 use super::accounts::Accounts;
 use super::changes::ChangeFile;
 use super::record::Quota;
-use crate::env::Env;
 use crate::error::FsError;
+use crate::glock::interrupt::with_lock_timeout;
 use crate::glock::service::{Mode as LockMode, Name};
 use crate::glock::{GlockGuard, Glocks};
-use crate::interrupt::with_lock_timeout;
 use crate::types::InodeNo;
+use crate::types::env::Env;
 use crate::types::quota::{QuotaId, QuotaMode};
 
 /// In `Contended`, stands for [`Name::QUOTAS`] if the caller should wait only for `GLOCK_TIMEOUT`, and then use the

@@ -13,8 +13,8 @@ use std::time::Duration;
 use parking_lot::Mutex;
 
 use super::Stopwatch;
-use crate::env::Env;
 use crate::types::InodeNo;
+use crate::types::env::Env;
 use crate::types::lock::{Kind, Name};
 
 const TRACKED_MAX: usize = 1024;

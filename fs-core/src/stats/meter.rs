@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use super::Stopwatch;
-use crate::env::Env;
+use crate::types::env::Env;
 
 /// Completed device requests of one kind.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]

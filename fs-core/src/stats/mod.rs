@@ -12,7 +12,7 @@ pub(crate) use {contention::ContentionTable, meter::Meter};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use crate::env::Env;
+use crate::types::env::Env;
 
 /// Measures the time since the mount attached its clock; zero before that.
 #[derive(Default)]

@@ -3,7 +3,11 @@
 pub mod addr;
 pub mod attr;
 pub mod block;
+pub(crate) mod bounded;
+pub mod credentials;
+pub mod env;
 pub mod fast;
+pub mod grant_seq;
 pub mod lock;
 pub(crate) mod options;
 pub mod quota;

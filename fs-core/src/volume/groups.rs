@@ -5,17 +5,17 @@
 
 use zerocopy::FromBytes;
 
-use crate::blocks::{Blocks, read_dinode};
 use crate::cache::Cache;
 use crate::disk::Disk;
+use crate::disk::blocks::{Blocks, read_dinode};
 use crate::error::{CorruptKind, FsError};
 use crate::format::dinode::{self, Dinode};
 use crate::format::meta::BlockKind;
 use crate::format::rgrp::{RINDEX_ENTRY_BYTES, RawRindexEntry, RgrpLocation};
 use crate::glock::service::{Mode, Name};
-use crate::grant_seq::GrantSeq;
 use crate::inode::tree;
 use crate::types::BlockAddr;
+use crate::types::grant_seq::GrantSeq;
 use crate::volume::Volume;
 
 /// The size of the smallest resource group: a header and four data blocks.

@@ -18,8 +18,8 @@ use roaring::RoaringTreemap;
 use tokio::sync::watch;
 
 use self::changes::{Changes, Part};
-use crate::env::Env;
 use crate::types::InodeNo;
+use crate::types::env::Env;
 
 /// The longest pause. It bounds the wait of writers, also if the node that makes the copy fails.
 pub const PAUSE_MAX: Duration = Duration::from_millis(1500);

@@ -7,7 +7,7 @@
 //! 4 + 58 and the bitmaps of 118. The smallest journal has 2048 and 16384 blocks respectively.
 
 use crate::alloc::group::XATTR_POOL;
-use crate::blocks::{Blocks, Edit};
+use crate::disk::blocks::{Blocks, Edit};
 use crate::error::{CorruptKind, FsError};
 use crate::format::dinode::{Dinode, flags};
 use crate::format::indirect::{self, FIRST_IN_INDIRECT};

@@ -1,12 +1,12 @@
 //! Frees all extended attributes of an inode that is being deleted, in transactions of bounded size.
 
-use crate::blocks::{Blocks, Edit};
+use crate::disk::blocks::{Blocks, Edit};
 use crate::error::FsError;
 use crate::format::dinode::{Dinode, flags};
 use crate::format::indirect::{self, FIRST_IN_INDIRECT};
 use crate::format::meta::BlockKind;
 use crate::format::xattr;
-use crate::interrupt::InterruptibleSteps;
+use crate::glock::interrupt::InterruptibleSteps;
 use crate::prefetch::xattrs as prefetch;
 use crate::stage::Stage;
 use crate::types::{BlockAddr, InodeNo};

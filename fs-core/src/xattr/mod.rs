@@ -10,7 +10,7 @@
 //!   them.
 //! * The dinode's block count includes these blocks. An inode without attributes has none of them.
 
-use crate::blocks::{BlockImage, Blocks};
+use crate::disk::blocks::{BlockImage, Blocks};
 use crate::error::FsError;
 use crate::format::dinode::{Dinode, flags};
 use crate::format::indirect::{self, FIRST_IN_INDIRECT};
@@ -18,6 +18,7 @@ use crate::format::meta::{self, BlockKind};
 use crate::format::xattr::{self, Namespace, XattrRecord};
 use crate::types::BlockAddr;
 
+pub mod acl;
 mod area;
 pub mod change;
 pub mod free;

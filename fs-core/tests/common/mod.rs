@@ -15,12 +15,12 @@ use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::{Duration, Instant};
 
 use block::device::BlockDevice;
-use fs_core::env::Env;
 use fs_core::error::FsError;
 use fs_core::format::block_size::BlockSize;
 use fs_core::fs::{Fs, MountOptions};
 use fs_core::types::addr::InodeNo;
 use fs_core::types::attr::{Caller, Timestamp, WriteFlags};
+use fs_core::types::env::Env;
 use parking_lot::Mutex;
 pub(crate) use test_kit::Rng;
 pub(crate) use test_kit::disk::ForkDisk;

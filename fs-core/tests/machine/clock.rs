@@ -5,8 +5,8 @@ use std::pin::Pin;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 use std::time::Duration;
 
-use fs_core::env::Env;
 use fs_core::types::attr::Timestamp;
+use fs_core::types::env::Env;
 
 /// The clock of a run. Each reading is one second later than the last, and a sleep lasts a fixed number of steps.
 pub(crate) struct Clock {

@@ -6,12 +6,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use block::device::{BlockDevice, IoBuf};
-use fs_core::env::Env;
 use fs_core::format::log::Writer;
 use fs_core::fs::{Fs, MountOptions};
 use fs_core::mount::dead::Journals;
 use fs_core::types::addr::InodeNo;
 use fs_core::types::attr::{SetAttr, Timestamp};
+use fs_core::types::env::Env;
 use futures_util::future::{join, join_all, select};
 
 use super::timed_disk::{Clock, TimedDisk};

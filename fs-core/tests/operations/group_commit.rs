@@ -4,9 +4,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use block::device::{BlockDevice, Durability, Geometry, IoBuf, IoFuture};
-use fs_core::env::Env;
 use fs_core::fs::{Fs, MountOptions};
 use fs_core::types::attr::Timestamp;
+use fs_core::types::env::Env;
 use futures_util::future::{BoxFuture, join_all};
 use parking_lot::Mutex;
 

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use block::device::{BlockDevice, Durability, Geometry, IoBuf, IoFuture};
-use fs_core::env::Env;
 use fs_core::types::attr::Timestamp;
+use fs_core::types::env::Env;
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;

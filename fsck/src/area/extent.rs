@@ -4,7 +4,7 @@
 use cluster::area::pointer::FILE_NAME;
 use cluster::area::{Extent, Layout};
 use fs_core::format::dinode::flags;
-use fs_core::geometry::ALIGN_BYTES;
+use fs_core::format::geometry::ALIGN_BYTES;
 
 use crate::disk::Disk;
 use crate::locate::groups::described_by;

@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use fs_core::format::block_size::BlockSize;
+use fs_core::format::geometry::{ClusterArea, FIRST_RGRP_BYTES_WITHOUT_AREA, RGRP_BYTES_MAX, RgrpShape};
 use fs_core::format::meta::{self, BlockKind};
 use fs_core::format::rgrp::{RINDEX_ENTRY_BYTES, RawRgrpHeader, RawRindexEntry, RgrpHeader, RgrpLocation};
-use fs_core::geometry::{ClusterArea, FIRST_RGRP_BYTES_WITHOUT_AREA, RGRP_BYTES_MAX, RgrpShape};
 use fs_core::types::addr::BlockAddr;
 use zerocopy::{FromBytes, FromZeros};
 

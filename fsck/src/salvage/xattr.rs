@@ -2,12 +2,12 @@
 
 use std::collections::BTreeSet;
 
-use fs_core::acl::{self, Acl};
 use fs_core::format::dinode::flags;
 use fs_core::format::indirect;
 use fs_core::format::meta::BlockKind;
 use fs_core::format::xattr::{self, FORMAT_WITH_TRUSTED, KIND_FREE, Namespace, RawXattrHeader, VALUE_BYTES_MAX};
 use fs_core::types::addr::BlockAddr;
+use fs_core::xattr::acl::{self, Acl};
 use zerocopy::FromBytes;
 
 use super::MayOwn;

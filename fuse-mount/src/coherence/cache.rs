@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
-use fs_core::env::Env;
+use fs_core::types::env::Env;
 use node::runtime::Gate;
 use node::runtime::platform::Clock;
 use parking_lot::Mutex;

@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use fs_core::credentials::CallerCredentials;
 use fs_core::types::addr::InodeNo;
 use fs_core::types::attr::Ownership;
+use fs_core::types::credentials::CallerCredentials;
 
 use super::cache::KernelCache;
 use crate::kernel::requester;

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use fs_core::interrupt;
+use fs_core::glock::interrupt;
 use parking_lot::Mutex;
 
 use super::cache::KernelCache;

@@ -17,7 +17,7 @@ use control::{
 };
 use fs_core::error::{FsError, one_line};
 use fs_core::fs::Fs;
-use fs_core::interrupt::interruptible;
+use fs_core::glock::interrupt::interruptible;
 use fs_core::ops::device_size::Unreported;
 use fs_core::types::attr::Capabilities;
 use futures_util::future::{Either, OptionFuture, join, select};

@@ -6,7 +6,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use cluster::id::Tick;
-use fs_core::interrupt::{self, Interrupt, interruptible};
+use fs_core::glock::interrupt::{self, Interrupt, interruptible};
 use node::runtime::platform::Clock;
 use parking_lot::Mutex;
 use tokio::sync::watch;

@@ -3,8 +3,8 @@
 
 use std::cell::RefCell;
 
-use fs_core::atime::Atime;
 use fs_core::types::attr::Caller;
+use fs_core::volume::atime::Atime;
 use support::proc::Status;
 
 use super::Process;

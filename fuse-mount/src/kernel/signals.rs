@@ -8,7 +8,7 @@ use std::future::Future;
 use std::pin::Pin;
 use std::time::Duration;
 
-use fs_core::interrupt::Interrupt;
+use fs_core::glock::interrupt::Interrupt;
 use support::proc::Status;
 
 use super::interruption::Interruption;

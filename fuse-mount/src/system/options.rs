@@ -6,9 +6,9 @@ use std::path::Path;
 use std::time::Duration;
 
 use cluster::times::{DeadAfter, Lease};
-use fs_core::atime::AtimePolicy;
 use fs_core::fs::{DataOrder, MountOptions, NewOwner, Replay, Synchronous};
 use fs_core::quota;
+use fs_core::volume::atime::AtimePolicy;
 use node::linux::Identity;
 use node::linux::fence::Method;
 use rustix::mount::MountFlags;

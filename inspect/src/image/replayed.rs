@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use block::device::{BlockDevice, DeviceError, Durability, Geometry, IoBuf, IoFuture, Operation};
-use fs_core::blocks::Blocks;
+use fs_core::disk::blocks::Blocks;
 use fs_core::format::block_size::BlockSize;
 use fs_core::format::meta;
 use fs_core::format::superblock::Superblock;

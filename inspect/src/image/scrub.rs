@@ -6,7 +6,6 @@
 use std::mem::offset_of;
 use std::ops::Range;
 
-use fs_core::acl;
 use fs_core::format::dinode::{self, RawDinode, flags};
 use fs_core::format::dirent::{DIRENT_HEADER_BYTES, LEAF_HEADER_BYTES, RawDirent};
 use fs_core::format::meta::{self, BlockKind, RawMetaHeader};
@@ -14,6 +13,7 @@ use fs_core::format::xattr::{self, Namespace, RawXattrHeader};
 use fs_core::format::{marker, superblock};
 use fs_core::types::addr::BlockAddr;
 use fs_core::types::attr::FileKind;
+use fs_core::xattr::acl;
 use zerocopy::FromBytes;
 
 use super::dirents;

@@ -7,10 +7,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use fs_core::blocks::{BlockImage, Blocks};
 use fs_core::check::report::{Role, Watch};
 use fs_core::check::rule::Finding;
 use fs_core::check::{self, Options};
+use fs_core::disk::blocks::{BlockImage, Blocks};
 use fs_core::format::dinode::{Dinode, RawDinode, flags};
 use fs_core::format::indirect::{self, FIRST_IN_INDIRECT};
 use fs_core::format::xattr;

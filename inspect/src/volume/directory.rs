@@ -3,7 +3,7 @@
 use std::collections::HashSet;
 use std::ops::Range;
 
-use fs_core::blocks::{BlockImage, Blocks};
+use fs_core::disk::blocks::{BlockImage, Blocks};
 use fs_core::error::{CorruptKind, FsError};
 use fs_core::format::dinode::{self, DIR_DEPTH_MAX, Dinode};
 use fs_core::format::dirent::{self, Dirents, LEAF_HEADER_BYTES, Leaf};

@@ -1,8 +1,8 @@
 //! Reads the system files that describe the layout of a volume: the rindex and the jindex.
 
 use anyhow::{Context, bail};
-use fs_core::blocks::{BlockImage, Blocks};
 use fs_core::dir;
+use fs_core::disk::blocks::{BlockImage, Blocks};
 use fs_core::error::CorruptKind;
 use fs_core::format::dinode::Dinode;
 use fs_core::format::rgrp::{BlockState, RINDEX_ENTRY_BYTES, RawRindexEntry, RgrpLocation};

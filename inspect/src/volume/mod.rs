@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use anyhow::bail;
 use block::device::{BlockDevice, IoBuf};
-use fs_core::blocks::{BlockImage, Blocks};
+use fs_core::disk::blocks::{BlockImage, Blocks};
 use fs_core::error::{CorruptKind, FsError};
 use fs_core::format::block_size::BlockSize;
 use fs_core::format::dinode::Dinode;

@@ -2,7 +2,7 @@
 
 use std::collections::HashSet;
 
-use fs_core::blocks::{BlockImage, Blocks};
+use fs_core::disk::blocks::{BlockImage, Blocks};
 use fs_core::error::{CorruptKind, FsError};
 use fs_core::format::dinode::{self, Dinode};
 use fs_core::format::indirect::{self, FIRST_IN_DINODE, FIRST_IN_INDIRECT};

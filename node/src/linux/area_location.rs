@@ -7,9 +7,9 @@ use block::device::BlockDevice;
 use cluster::area::pointer::FILE_NAME;
 use cluster::area::{Area, AreaError, Extent};
 use fs_core::error::FsError;
+use fs_core::format::geometry::ALIGN_BYTES;
 use fs_core::format::superblock::LOCK_PROTOCOL;
 use fs_core::fs::{Fs, MountOptions, Replay};
-use fs_core::geometry::ALIGN_BYTES;
 use fs_core::mount::read_superblock;
 use fs_core::types::attr::InodeFlags;
 

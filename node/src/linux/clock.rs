@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use cluster::id::Tick;
-use fs_core::env::Env;
 use fs_core::types::attr::Timestamp;
+use fs_core::types::env::Env;
 use futures_util::future::BoxFuture;
 use tokio::runtime::Handle;
 

@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use block::device::BlockDevice;
 use block::mem::MemDevice;
-use fs_core::env::Env;
 use fs_core::error::FsError;
 use fs_core::fs::{Fs, MountOptions};
 use fs_core::types::attr::{Caller, Timestamp, WriteFlags};
+use fs_core::types::env::Env;
 use tokio::task::JoinHandle;
 
 use super::Identity;

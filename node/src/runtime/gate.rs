@@ -371,7 +371,7 @@ mod tests {
             self.0.spawn_boxed(task);
         }
 
-        fn env(&self) -> Arc<dyn fs_core::env::Env> {
+        fn env(&self) -> Arc<dyn fs_core::types::env::Env> {
             self.0.env()
         }
 

@@ -14,11 +14,12 @@ use dlm::wire::Payload;
 use dlm::{LockId, Misuse, Refusal, RequestFlags};
 use fs_core::error::FsError;
 use fs_core::format::log::Writer;
+use fs_core::glock::calls::CallChannel;
+use fs_core::glock::interrupt;
 use fs_core::glock::service::{
     AcquireFuture, CacheInvalidation, DemoteQueue, Done, GlimpseFuture, GlimpseRequest, Grant, JournalWriters, Kind,
     LockService, Mode, Name, NoInvalidation,
 };
-use fs_core::interrupt;
 use fs_core::types::fast::{HashMap, make_room, shrink};
 use futures_util::future::join_all;
 use parking_lot::Mutex;
@@ -33,7 +34,6 @@ use super::lvb_watch::LvbWatch;
 use super::platform::Clock;
 use crate::engine::bridge;
 use crate::runtime::member::{Member, WeakMember};
-use fs_core::glock::calls::CallChannel;
 
 /// The interval between warnings about a blocked lock request. Peers demote a glock well within it, unless something is
 /// wrong or slow.

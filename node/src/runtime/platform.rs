@@ -13,7 +13,7 @@ use cluster::engine::io::FenceMethodKind;
 use cluster::epoch::Epoch;
 use cluster::fence::Target;
 use cluster::id::{Nonce, Tick};
-use fs_core::env::Env;
+use fs_core::types::env::Env;
 use futures_util::FutureExt;
 use futures_util::future::{AbortHandle, BoxFuture, abortable};
 use transport::identity::NodeId;

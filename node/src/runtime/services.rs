@@ -8,7 +8,7 @@ use cluster::engine::status::{MembershipRole, PeerStatus};
 use dlm::{LockId, Misuse};
 use fs_core::error::{FsError, one_line};
 use fs_core::fs::Fs;
-use fs_core::interrupt::{Interrupt, interruptible};
+use fs_core::glock::interrupt::{Interrupt, interruptible};
 use fs_core::types::attr::{Caller, SetXattr};
 use futures_util::future::BoxFuture;
 use service::Interlock;

@@ -5,10 +5,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use block::device::BlockDevice;
-use fs_core::env::Env;
 use fs_core::error::FsError;
 use fs_core::fs::{Fs, MountOptions};
 use fs_core::types::attr::{Caller, Capabilities, InodeFlags, SetXattr, Timestamp, WriteFlags};
+use fs_core::types::env::Env;
 use mkfs::options::{BlockSize, Identity, Options};
 use test_kit::disk::ForkDisk;
 

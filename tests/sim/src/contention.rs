@@ -4,10 +4,10 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use fs_core::credentials::CallerCredentials;
 use fs_core::fs::{Fs, MountOptions, NewOwner};
 use fs_core::ops::data::ReadKind;
 use fs_core::types::attr::{Capabilities, InodeFlags, Ownership};
+use fs_core::types::credentials::CallerCredentials;
 use fs_core::types::{Caller, InodeNo, OpenFlags, RenameMode, WriteFlags};
 use futures_util::future::join;
 use parking_lot::Mutex;

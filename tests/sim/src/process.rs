@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use cluster::area::descriptor::HostProcess;
 use cluster::id::Tick;
-use fs_core::env::Env;
 use fs_core::types::attr::Timestamp;
+use fs_core::types::env::Env;
 use futures_util::future::BoxFuture;
 use node::runtime::platform::Clock;
 use parking_lot::Mutex;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use fs_core::error::FsError;
-use fs_core::interrupt::interruptible;
+use fs_core::glock::interrupt::interruptible;
 use fs_core::quota::SetQuota;
 use fs_core::types::InodeNo;
 use fs_core::types::attr::{Caller, Capabilities, InodeFlags, OpenFlags, RenameMode, SetAttr, WriteFlags};

@@ -2,7 +2,7 @@
 
 use std::io::Write;
 
-use fs_core::blocks::Blocks;
+use fs_core::disk::blocks::Blocks;
 use fs_core::error::CorruptKind;
 use fs_core::format::meta::BlockKind;
 use fs_core::format::rgrp::{BlockState, RgrpHeader, RgrpLocation};

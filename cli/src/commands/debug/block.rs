@@ -3,7 +3,7 @@
 use std::io::Write;
 
 use anyhow::bail;
-use fs_core::blocks::{BlockImage, Blocks};
+use fs_core::disk::blocks::{BlockImage, Blocks};
 use fs_core::format::dirent::{self, LEAF_HEADER_BYTES, Leaf, RawLeaf};
 use fs_core::format::indirect::{self, FIRST_IN_INDIRECT};
 use fs_core::format::meta::{self, BlockKind};

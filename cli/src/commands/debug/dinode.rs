@@ -2,7 +2,7 @@
 
 use std::io::Write;
 
-use fs_core::blocks::{BlockImage, Blocks};
+use fs_core::disk::blocks::{BlockImage, Blocks};
 use fs_core::format::dinode::{self, Dinode, RawDinode, flags};
 use fs_core::format::meta::BlockKind;
 use fs_core::types::addr::InodeNo;

@@ -4,7 +4,7 @@ use std::io::Write;
 use std::ops::Range;
 
 use block::device::IoBuf;
-use fs_core::blocks::Blocks;
+use fs_core::disk::blocks::Blocks;
 use fs_core::error::{CorruptKind, FsError};
 use fs_core::format::log::{self, DESCRIPTOR_BYTES, DescriptorKind, LogHeader, RawLogDescriptor, RawLogHeader, flags};
 use fs_core::format::meta;

@@ -2,11 +2,10 @@
 
 use std::io::Write;
 
-use fs_core::blocks::BlockImage;
+use fs_core::disk::blocks::BlockImage;
 use fs_core::error::FsError;
 use fs_core::format::rgrp::{FLAG_NOALLOC, FLAG_TRIMMED, RawRgrpHeader, RgrpHeader, RgrpLocation};
-use futures_util::StreamExt;
-use futures_util::stream;
+use futures_util::{StreamExt, stream};
 use zerocopy::FromBytes;
 
 use super::Inspector;

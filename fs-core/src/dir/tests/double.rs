@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use futures_util::FutureExt;
 
-use crate::blocks::{BlockImage, Blocks, Edit};
 use crate::dir::{self, CookieKey, Link, Progress};
+use crate::disk::blocks::{BlockImage, Blocks, Edit};
 use crate::error::{CorruptKind, FsError};
 use crate::format::block_size::BlockSize;
 use crate::format::dinode::{Dinode, flags};

@@ -7,14 +7,14 @@ use std::time::Duration;
 
 use super::requester::after_change;
 use super::wire::{Reply, Request, id_from, id_numbers};
-use crate::blocks::Blocks;
+use crate::disk::blocks::Blocks;
 use crate::error::FsError;
 use crate::format::meta::BlockKind;
 use crate::format::receipt::{CallId, Finding, Outcome};
 use crate::fs::Fs;
 use crate::glock::calls::{CallWords, Holder};
+use crate::glock::interrupt::{unless_interrupted, with_call_record};
 use crate::glock::service::{Mode, Name};
-use crate::interrupt::{unless_interrupted, with_call_record};
 use crate::mount::jindex;
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);

@@ -5,8 +5,8 @@ use crate::dir::Link;
 use crate::error::FsError;
 use crate::fs::Fs;
 use crate::glock::service::{Mode, Name};
-use crate::grant_seq::GrantSeq;
 use crate::ops::glimpse::{self, InodeStat};
+use crate::types::grant_seq::GrantSeq;
 use crate::types::{Attr, DirEntry, InodeNo};
 
 /// How often a lookup is shipped while peers keep replacing its entry.

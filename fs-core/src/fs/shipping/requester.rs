@@ -10,10 +10,10 @@ use crate::error::FsError;
 use crate::format::receipt::{CallId, Finding, Outcome};
 use crate::fs::Fs;
 use crate::glock::calls::{Delivery, Holder, Session};
+use crate::glock::interrupt::{InterruptibleSteps, set_uninterruptible, unless_interrupted, with_call_record};
 use crate::glock::routes::{Access, Server};
 use crate::glock::service::{Mode, Name};
 use crate::inode::refs::RefGuard;
-use crate::interrupt::{InterruptibleSteps, set_uninterruptible, unless_interrupted, with_call_record};
 use crate::ops::glimpse;
 use crate::types::{Attr, Caller, InodeNo};
 

@@ -35,7 +35,7 @@ use self::inodes::Copied;
 use self::rounds::Rounds;
 use super::{Fs, OpFuture};
 use crate::error::FsError;
-use crate::interrupt::interruptible_by;
+use crate::glock::interrupt::interruptible_by;
 use crate::types::InodeNo;
 use crate::watch::changes::Changes;
 pub use crate::watch::{INODES_MAX, Mappings, PAUSE_MAX};

@@ -8,7 +8,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use cluster::id::Tick;
-use fs_core::env::Env;
+use fs_core::types::env::Env;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use node::runtime::platform::Clock;

@@ -5,7 +5,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use fs_core::interrupt;
+use fs_core::glock::interrupt;
 use tokio::sync::oneshot;
 
 use super::file::{CachedFile, ParkedRead};

@@ -39,7 +39,7 @@ impl OwnFaults {
     /// Replaces the blocks that this daemon cannot read. `path_of` supplies the paths that they lack.
     pub(super) fn set_unreadable(
         &mut self,
-        blocks: Vec<fs_core::unreadable::UnreadableBlock>,
+        blocks: Vec<fs_core::disk::unreadable::UnreadableBlock>,
         path_of: impl Fn(u64) -> Option<Vec<u8>>,
     ) {
         let mut old = std::mem::take(&mut self.unreadable);

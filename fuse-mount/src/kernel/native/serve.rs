@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use fs_core::glock::calls::CallRecord;
-use fs_core::interrupt::{Interrupt, interruptible_by};
+use fs_core::glock::interrupt::{Interrupt, interruptible_by};
 use fs_core::types::attr::{Caller, Capabilities, SetXattr, Setgid};
 use fs_core::types::fast::boxed;
 use futures_util::future::{BoxFuture, Either};

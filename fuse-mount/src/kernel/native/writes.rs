@@ -132,7 +132,7 @@ impl RunningWrite {
             let permit = tokio::select! {
                 biased;
                 permit = resume => permit,
-                () = fs_core::interrupt::wait_for_interrupt() => return Err(Errno::INTR),
+                () = fs_core::glock::interrupt::wait_for_interrupt() => return Err(Errno::INTR),
             };
             self.memory = WriteMemory::Resumed { _permit: permit };
         }

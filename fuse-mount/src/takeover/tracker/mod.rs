@@ -25,7 +25,10 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
+use calls::Calls;
 use futures_util::StreamExt;
+use holders::HolderReport;
+use inodes::{Adoption, Inodes, untagged};
 use parking_lot::{Mutex, RecursiveRwLock};
 use tokio::sync::{Notify, watch};
 
@@ -36,9 +39,6 @@ use crate::kernel::{AdvisoryLock, Errno, FuseNodeId};
 use crate::programs::processes::DeviceNumber;
 use crate::programs::{Authors, ThreadCache};
 use crate::takeover::{DirectoryWatch, PeerLosses, SurvivorLocks, TrackedService, TrackerHost};
-use calls::Calls;
-use holders::HolderReport;
-use inodes::{Adoption, Inodes, untagged};
 pub(super) use inodes::{has_unsynced, mark_unwritten};
 pub(crate) use inodes::{inventory::Inventory, listed_inodes, unsettled::unsettled_loss};
 use mappings::MappingRecovery;
@@ -234,7 +234,7 @@ impl Tracker {
         let _guard = tokio::select! {
             biased;
             guard = adoption.lock() => guard,
-            () = fs_core::interrupt::wait_for_interrupt() => return Err(Errno::INTR),
+            () = fs_core::glock::interrupt::wait_for_interrupt() => return Err(Errno::INTR),
         };
         let inherited = {
             let mut inodes = self.inodes.lock();

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use fs_core::error::FsError;
 use fs_core::fs::Fs;
-use fs_core::interrupt::wait_for_interrupt;
+use fs_core::glock::interrupt::wait_for_interrupt;
 use fs_core::ops::handle::Orphan;
 use fs_core::types::addr::InodeNo;
 use fs_core::types::attr::FileKind;

@@ -4,9 +4,9 @@ use std::io::Read;
 use std::path::Path;
 
 use fs_core::format::dinode::flags;
+use fs_core::format::geometry::ClusterArea;
 use fs_core::format::marker::{self, RawMarker};
 use fs_core::format::superblock::LOCK_PROTOCOL;
-use fs_core::geometry::ClusterArea;
 use lunfs_tests::command::run;
 use lunfs_tests::need;
 use lunfs_tests::scratch::Scratch;

@@ -8,7 +8,7 @@ use std::task::Poll;
 use std::time::Duration;
 
 use cluster::id::Tick;
-use fs_core::env::Env;
+use fs_core::types::env::Env;
 use futures_util::future::BoxFuture;
 use node::runtime::platform::Clock;
 use parking_lot::{Mutex, MutexGuard};

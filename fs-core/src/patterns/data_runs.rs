@@ -6,8 +6,8 @@ use std::ops::Range;
 
 use parking_lot::Mutex;
 
-use crate::grant_seq::GrantSeq;
 use crate::types::InodeNo;
+use crate::types::grant_seq::GrantSeq;
 
 /// Beyond this many files, all runs are dropped.
 const FILES_MAX: usize = 1024;

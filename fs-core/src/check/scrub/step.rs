@@ -14,12 +14,12 @@ use super::group::{self, Bitmap};
 use super::inode::{Cursor, DeferredChecks, check_link};
 use super::state::Scrub;
 use super::view::StepView;
-use crate::blocks::read_dinode;
 use crate::dir;
+use crate::disk::blocks::read_dinode;
 use crate::error::FsError;
 use crate::format::dinode::Dinode;
+use crate::glock::interrupt::{self, unless_interrupted, with_lock_timeout};
 use crate::glock::service::{Kind, Mode, Name};
-use crate::interrupt::{self, unless_interrupted, with_lock_timeout};
 use crate::types::{FileKind, InodeNo};
 use crate::volume::{Volume, groups};
 

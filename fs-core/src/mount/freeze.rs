@@ -5,13 +5,13 @@ use std::time::Duration;
 use futures_util::StreamExt;
 
 use crate::error::FsError;
-use crate::freeze_barrier::Closing;
 use crate::glock::PageFreezeGuard;
+use crate::glock::interrupt::{unless_interrupted, with_lock_timeout};
 use crate::glock::service::{Mode, Name};
-use crate::interrupt::{unless_interrupted, with_lock_timeout};
 use crate::mount::{clean, orphan_scan};
 use crate::ops::journals;
 use crate::volume::Volume;
+use crate::volume::freeze_barrier::Closing;
 
 /// How long a node may take to stop its changes and write them back.
 const STOP_TIMEOUT: Duration = Duration::from_secs(60);

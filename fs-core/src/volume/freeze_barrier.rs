@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use tokio::sync::{OwnedRwLockWriteGuard, RwLock, RwLockReadGuard};
 
 use crate::error::FsError;
-use crate::interrupt;
+use crate::glock::interrupt;
 
 /// Blocks changes while the volume is frozen or is being remounted read-only.
 #[derive(Debug, Default)]

@@ -14,9 +14,9 @@ use std::time::Duration;
 
 use futures_util::future::{Either, select};
 
-use crate::env::Env;
 use crate::error::FsError;
 use crate::glock::calls::CallRecord;
+use crate::types::env::Env;
 
 /// A source of interruption for an operation, such as a signal to the calling process or a timeout.
 pub trait Interrupt: Send + Sync {

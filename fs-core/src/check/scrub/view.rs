@@ -9,7 +9,7 @@ use block::device::IoBuf;
 use parking_lot::Mutex;
 
 use super::state::ScrubFinding;
-use crate::blocks::{BlockImage, Blocks};
+use crate::disk::blocks::{BlockImage, Blocks};
 use crate::error::{CorruptKind, FsError};
 use crate::format::block_size::BlockSize;
 use crate::format::meta::{self, BlockKind};

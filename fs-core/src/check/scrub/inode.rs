@@ -3,9 +3,8 @@
 use std::ops::Range;
 
 use super::view::StepView;
-use crate::acl::{self, Acl};
-use crate::blocks::Blocks;
 use crate::dir::{self, Link};
+use crate::disk::blocks::Blocks;
 use crate::error::{CorruptKind, FsError};
 use crate::format::dinode::{Dinode, flags};
 use crate::format::dirent::DirentTarget;
@@ -15,7 +14,8 @@ use crate::inode::map;
 use crate::ops::lookup::check_target;
 use crate::types::{BlockAddr, FileKind, InodeNo};
 use crate::volume::groups;
-use crate::xattr;
+use crate::xattr::acl::{self, Acl};
+use crate::xattr::{self};
 
 /// A step ends after this many reads, or this many pointer arrays, attributes and leaves.
 const STEP_MAX: u64 = 16;
