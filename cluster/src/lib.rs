@@ -19,7 +19,6 @@ extern crate mutant;
 pub mod area;
 pub mod engine;
 pub mod epoch;
-pub mod fence;
 pub mod id;
 pub mod matrix;
 pub mod mutants;

@@ -149,22 +149,4 @@ mutant::declare! {
         /// Steady reads omit the join request sectors.
         JoinRequestsNotSwept,
     }
-
-    /// Faults of reservations.
-    RESERVATIONS {
-        /// The absence of a key that the disk has never listed confirms fencing.
-        UnverifiedKeyCounts,
-        /// Fencing is confirmed although the disk has lost its reservation.
-        LostReservationCounts,
-        /// Fencing does not wait for the writes that the target has accepted.
-        AcceptedWritesNotAwaited,
-        /// A failed path keeps the key of the previous incarnation.
-        PreviousKeyKept,
-        /// A node whose key was preempted registers again.
-        PreemptedNodeRegisters,
-        /// A node does not check its membership again after it has registered a path.
-        RegistrationNotRechecked,
-        /// The disk is reserved although a member has no registration.
-        ReservedWithoutAllKeys,
-    }
 }

@@ -2,16 +2,16 @@
 
 use std::collections::{HashSet, VecDeque};
 
-use cluster::mutants::{MEMBERSHIP, RESERVATIONS, STALLS, STEADY_READS};
+use cluster::mutants::{MEMBERSHIP, STALLS, STEADY_READS};
 use stateright::Model;
 use test_kit::witnesses::{Detector, seed_of};
 
 use crate::models::agreement::{Agreement, Variant};
+use crate::script;
 use crate::simulation::FenceMode;
 use crate::simulation::faults::Fault;
 use crate::simulation::run::{Focus, run_focused};
 use crate::simulation::stalls::Release;
-use crate::{script, scsi};
 
 const SEEDS_MAX: u64 = 1000;
 
@@ -93,9 +93,6 @@ fn scripts(mutant: &str) -> &'static [Script] {
 }
 
 fn candidates(mutant: &str) -> Vec<String> {
-    if RESERVATIONS.contains(&mutant) {
-        return scsi::rules::ALL.map(|(name, _)| name.to_owned()).into();
-    }
     let scripts = scripts(mutant).iter().map(|(name, _)| (*name).to_owned());
     scripts.chain((1..=SEEDS_MAX).map(|seed| format!("seed {seed}"))).collect()
 }
@@ -103,10 +100,6 @@ fn candidates(mutant: &str) -> Vec<String> {
 fn run(mutant: &str, candidate: &str) -> Option<String> {
     if let Some(seed) = seed_of(candidate, "seed") {
         return run_focused(seed, &focus(mutant), false).failure;
-    }
-    if let Some((_, assert_rule)) = scsi::rules::ALL.iter().find(|(name, _)| *name == candidate) {
-        assert_rule();
-        return None;
     }
     let (_, is_broken) = scripts(mutant).iter().find(|(name, _)| *name == candidate)?;
     // A script that panics has not reached its scenario: it has neither detected the mutant nor passed without it.
@@ -116,5 +109,5 @@ fn run(mutant: &str, candidate: &str) -> Option<String> {
 
 #[test]
 fn every_mutant_is_detected() {
-    Detector { candidates, run }.check("membership", &[MEMBERSHIP, STALLS, STEADY_READS, RESERVATIONS].concat());
+    Detector { candidates, run }.check("membership", &[MEMBERSHIP, STALLS, STEADY_READS].concat());
 }

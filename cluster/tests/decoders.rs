@@ -1,4 +1,4 @@
-//! Fuzzes the decoders of area records and reservation replies. None may panic or return more than its limits allow.
+//! Fuzzes the decoders of area records. None may panic or return more than its limits allow.
 //!
 //! Records are corrupted and then sealed again, as a holder of the key could do, so every field gets every kind of
 //! value. `LUNFS_CLUSTER_INPUTS` is the number of inputs, and `LUNFS_CLUSTER_INPUT` the first one.
@@ -8,14 +8,11 @@ use cluster::area::descriptor::{ADDRESS_COUNT_MAX, Fences, HostProcess, NAME_BYT
 use cluster::area::header::{DEVICE_BYTES_MAX, Header};
 use cluster::area::heartbeat::{Heartbeat, State};
 use cluster::area::join_request::{DRAINED_COUNT_MAX, JoinRequest};
-use cluster::area::pointer;
 use cluster::area::register::RegisterRecord;
 use cluster::area::ring::{Entry, TEXT_BYTES_MAX};
 use cluster::area::seal::{Kind, SEAL_BYTES};
-use cluster::area::{Extent, Layout, Seal};
+use cluster::area::{Extent, Layout, Seal, pointer};
 use cluster::epoch::{Epoch, FencingConfirmation, MEMBER_COUNT_MAX, Victim};
-use cluster::fence::reservation::Reservations;
-use cluster::fence::{nvme, scsi};
 use cluster::id::{Generation, NodeId, Nonce, SLOT_COUNT_MAX, SlotNo, SlotSet, Span};
 use cluster::paxos::Register;
 use cluster::times::Lease;
@@ -151,65 +148,24 @@ fn decode(kind: Kind, bytes: &[u8]) -> bool {
     }
 }
 
-/// A disk that returns random replies.
-struct RandomDisk(Rng);
-
-impl RandomDisk {
-    fn fill_reply(&mut self, reply: &mut [u8]) -> usize {
-        let len = if self.0.permille(500) { self.0.index(64) } else { self.0.index(reply.len() + 1) };
-        for byte in reply.iter_mut().take(len) {
-            *byte = if self.0.permille(600) { 0 } else { self.0.next_u64() as u8 };
-        }
-        len
-    }
-}
-
-impl scsi::Carrier for RandomDisk {
-    fn send(&mut self, _: &[u8], _: &[u8]) -> std::io::Result<()> {
-        Ok(())
-    }
-
-    fn fetch(&mut self, _: &[u8], reply: &mut [u8]) -> std::io::Result<usize> {
-        Ok(self.fill_reply(reply))
-    }
-}
-
-impl nvme::Carrier for RandomDisk {
-    fn run(&mut self, _: nvme::Command, data: &mut [u8]) -> std::io::Result<()> {
-        self.fill_reply(data);
-        Ok(())
-    }
-}
-
-/// Queries the keys and the reservation, and returns whether the latter query succeeds. Asserts that there are no more
-/// keys than fit into a reply.
-fn query(disk: &mut dyn Reservations) -> bool {
-    let keys = disk.keys();
-    assert!(keys.as_ref().is_ok_and(|keys| keys.len() <= 1024) || keys.is_err());
-    disk.is_reserved().is_ok()
-}
-
 #[test]
 fn no_input_causes_a_panic_or_exceeds_limits() {
     let setting = |name: &str, default| std::env::var(name).map_or(default, |text| text.parse().unwrap());
     let (first, count) =
         (setting("LUNFS_CLUSTER_INPUT", test_kit::seeds::first()), setting("LUNFS_CLUSTER_INPUTS", 20_000_u64));
-    let (records, mut accepted) = (records(), [0_u64; 8]);
+    let (records, mut accepted) = (records(), [0_u64; 6]);
     for input in first..first + count {
         let mut rng = Rng::from_state(input);
-        let choice = input as usize % 8;
-        let is_accepted = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| match records.get(choice) {
-            Some((kind, valid)) => {
-                let mut bytes = valid.clone();
-                corrupt(&mut bytes, &mut rng);
-                // The header contains the key that seals it.
-                let key = bytes.get(SEAL_BYTES..SEAL_BYTES + 32).filter(|_| *kind == Kind::Header);
-                let key = key.map_or(SEAL.key, |key| key.try_into().unwrap());
-                Seal { key, ..SEAL }.close(*kind, OFFSET, &mut bytes);
-                decode(*kind, &bytes)
-            }
-            None if choice == 6 => query(&mut scsi::Scsi(RandomDisk(rng))),
-            None => query(&mut nvme::Nvme(RandomDisk(rng))),
+        let choice = input as usize % accepted.len();
+        let is_accepted = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
+            let (kind, valid) = &records[choice];
+            let mut bytes = valid.clone();
+            corrupt(&mut bytes, &mut rng);
+            // The header contains the key that seals it.
+            let key = bytes.get(SEAL_BYTES..SEAL_BYTES + 32).filter(|_| *kind == Kind::Header);
+            let key = key.map_or(SEAL.key, |key| key.try_into().unwrap());
+            Seal { key, ..SEAL }.close(*kind, OFFSET, &mut bytes);
+            decode(*kind, &bytes)
         }));
         let again = format!("repeat: LUNFS_CLUSTER_INPUT={input} LUNFS_CLUSTER_INPUTS=1");
         accepted[choice] += u64::from(is_accepted.unwrap_or_else(|_| panic!("{again}")));

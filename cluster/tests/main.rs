@@ -7,7 +7,6 @@
 // Shared by the suites.
 mod models;
 mod script;
-mod scsi;
 mod simulation;
 
 mod adopted;
@@ -16,10 +15,8 @@ mod cluster_models;
 mod cluster_mutants;
 mod cluster_sim;
 mod decoders;
-mod fences;
 mod flight_recorder;
 mod incident_rules;
 mod membership_rules;
-mod reservations;
 mod stall_rules;
 mod steady_reads;

@@ -10,7 +10,6 @@ use block::OpenOptions;
 use block::claim::{Claim, ClaimError, Sharing};
 use block::device::BlockDevice;
 use block::probe::{self, Content};
-use cluster::fence::same_host::host_of;
 use cluster::times::Lease;
 use fsck::area::Inspection;
 use fsck::undo::UndoFile;
@@ -18,6 +17,7 @@ use fsck::{Error, Identity};
 use mounts::spec;
 use node::admin::offline::Exclusion;
 use node::error::{MountError, REPAIR_NODE_PREFIX};
+use node::fence::same_host::host_of;
 
 use crate::presence::{self, Node, Presence};
 use crate::text::escape;

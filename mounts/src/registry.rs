@@ -15,10 +15,10 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use block::ofd::{self, LockType};
-use cluster::fence::process::ProcessHandle;
 use node::linux::folders;
 use serde::{Deserialize, Serialize};
 use support::proc;
+use support::process::ProcessHandle;
 
 use crate::mountinfo::FsId;
 

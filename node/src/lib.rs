@@ -7,6 +7,7 @@ extern crate mutant;
 pub mod admin;
 pub mod engine;
 pub mod error;
+pub mod fence;
 pub mod linux;
 pub mod mutants;
 pub mod runtime;

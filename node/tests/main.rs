@@ -4,4 +4,9 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, unreachable_pub)]
 #![allow(clippy::cast_possible_truncation, clippy::cast_possible_wrap, clippy::cast_sign_loss)]
 
+mod fences;
 mod member;
+mod reservation_mutants;
+mod reservation_replies;
+mod reservations;
+mod scsi;

@@ -2,6 +2,7 @@
 
 pub mod log;
 pub mod proc;
+pub mod process;
 pub mod shell;
 pub mod spill;
 pub mod units;

@@ -33,7 +33,7 @@ TESTS = {
     "losses-peers": "shared_memory",
     "membership-seeds": "cluster_sim::the_cluster_survives",
     "membership-rules": """adopted area cluster_models cluster_mutants cluster_sim decoders fences flight_recorder
-        incident_rules member membership_rules reservations stall_rules steady_reads""",
+        incident_rules member membership_rules reservation_mutants reservation_replies reservations stall_rules steady_reads""",
     "membership-nodes": "node_simulation",
     "membership-mutants": "node_mutants",
     "membership-mounts": """dead_nodes diagnosis fence_command inspection key_rotation nodes_apart nodes_harness

@@ -15,7 +15,7 @@ pub const ADDRESS_COUNT_MAX: usize = 8;
 pub const NAME_BYTES_MAX: usize = 64;
 
 /// The leading bytes of a machine identity, which every release copies from `/etc/machine-id`.
-pub(crate) const MACHINE_PREFIX_BYTES: usize = 8;
+pub const MACHINE_PREFIX_BYTES: usize = 8;
 
 /// Identifies a process and its host well enough to find the process again, or to prove that it has exited.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]

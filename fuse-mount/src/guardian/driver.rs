@@ -12,13 +12,13 @@ use std::sync::Arc;
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError, TryRecvError};
 use std::time::{Duration, Instant};
 
-use cluster::fence::process::ProcessHandle;
 use cluster::id::{Span, Tick};
 use node::linux::clock::now;
 use node::linux::in_flight::Notes;
 use rustix::event::{PollFd, PollFlags, Timespec};
 use rustix::process::{Pid, Signal};
 use support::proc::{self, Stat};
+use support::process::ProcessHandle;
 
 use super::link::{CacheNote, DESCRIPTORS, Message, WORKING_DIR};
 use super::loss_record::LossRecorder;

@@ -1,6 +1,6 @@
 //! Checks that machine identities and node names are unique.
 
-use cluster::fence::same_host::host_of;
+use node::fence::same_host::host_of;
 
 use super::{Finding, label};
 use crate::presence::Node;

@@ -89,7 +89,7 @@ pub(super) async fn wait_for_end(daemon: &HostProcess) {
 mod tests {
     use std::process::{Command, Stdio};
 
-    use cluster::fence::same_host::host_of;
+    use crate::fence::same_host::host_of;
     use futures_util::FutureExt;
 
     use super::*;

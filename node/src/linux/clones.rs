@@ -5,10 +5,10 @@ use std::net::IpAddr;
 
 use cluster::area::descriptor::{ADDRESS_COUNT_MAX, HostProcess, NodeDescriptor};
 use cluster::area::survey::Survey;
-use cluster::fence::machine::MachineId;
-use cluster::fence::same_host::host_of;
 
 use crate::error::MountError;
+use crate::fence::machine::MachineId;
+use crate::fence::same_host::host_of;
 use crate::linux::clock::now;
 use crate::linux::progress;
 use crate::linux::twins::TwinWatch;

@@ -5,12 +5,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cluster::area::descriptor::HostProcess;
-use cluster::fence::same_host::{SameHostFence, host_of};
 use support::proc;
 
 use super::fence::{FenceSetup, FencingOptions, HostFencer};
 use super::socket::Sockets;
 use super::{address_space, clock, random};
+use crate::fence::same_host::{SameHostFence, host_of};
 use crate::runtime::member::{Client, Member, Settings};
 use crate::runtime::platform::Platform;
 

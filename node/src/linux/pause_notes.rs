@@ -8,7 +8,8 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use cluster::area::Area;
-use cluster::fence::machine::MachineId;
+
+use crate::fence::machine::MachineId;
 
 const STATE_DIRECTORY: &str = "/var/lib/lunfs";
 

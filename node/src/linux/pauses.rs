@@ -5,11 +5,11 @@ use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::sync::LazyLock;
 
-use cluster::fence::watchdog::is_guest;
 use cluster::id::{Span, Tick};
 use parking_lot::Mutex;
 
 use super::clock::now;
+use crate::fence::watchdog::is_guest;
 
 /// Unlike `/dev/rtc0`, this file does not keep other programs from the RTC.
 const RTC: &str = "/sys/class/rtc/rtc0/since_epoch";

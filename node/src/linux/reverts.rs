@@ -8,13 +8,13 @@ use std::time::Duration;
 
 use cluster::area::Area;
 use cluster::area::descriptor::HostProcess;
-use cluster::fence::FenceError;
-use cluster::fence::same_host::SameHostFence;
 use cluster::times::Lease;
 
 use super::non_member::advanced;
 use super::progress;
 use crate::error::MountError;
+use crate::fence::FenceError;
+use crate::fence::same_host::SameHostFence;
 
 /// This file lasts until a reboot, which gives the machine its own boot ID.
 fn marker_of(area: &Area) -> PathBuf {

@@ -10,9 +10,9 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use cluster::area::descriptor::HostProcess;
-use cluster::fence::same_host::host_of;
 
 use super::folders;
+use crate::fence::same_host::host_of;
 
 const POLL: Duration = Duration::from_millis(5);
 const WARN_EVERY: Duration = Duration::from_secs(10);

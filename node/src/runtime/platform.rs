@@ -11,7 +11,6 @@ use bytes::Bytes;
 use cluster::area::descriptor::HostProcess;
 use cluster::engine::io::FenceMethodKind;
 use cluster::epoch::Epoch;
-use cluster::fence::Target;
 use cluster::id::{Nonce, Tick};
 use fs_core::types::env::Env;
 use futures_util::FutureExt;
@@ -22,6 +21,7 @@ use transport::mesh::{Config, PeerError, PeerEvent, ProtocolViolation};
 use transport::secure::PreSharedKey;
 
 use super::member::Member;
+use crate::fence::Target;
 
 /// The environment of one node.
 pub struct Platform {

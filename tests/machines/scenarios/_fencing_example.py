@@ -1,4 +1,4 @@
-"""Runs cluster/examples/fencing, which prints a line for each of its checks."""
+"""Runs node/examples/fencing, which prints a line for each of its checks."""
 
 import os
 
@@ -7,7 +7,7 @@ from launcher import Guest, Lab, host, programs
 
 def install(lab: Lab) -> None:
     """Provides /host/fencing."""
-    program = os.environ.get("LUNFS_FENCING_BIN") or programs.build("-p", "cluster", "--example", "fencing")
+    program = os.environ.get("LUNFS_FENCING_BIN") or programs.build("-p", "node", "--example", "fencing")
     host.run("strip", "-o", lab.share / "fencing", program)
 
 

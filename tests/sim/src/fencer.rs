@@ -8,10 +8,10 @@ use std::time::Duration;
 use cluster::area::descriptor::{Fences, HostProcess};
 use cluster::engine::io::{self as membership, FenceMethodKind};
 use cluster::epoch::Epoch;
-use cluster::fence::Target;
 use cluster::id::{Nonce, Span};
 use futures_util::future::BoxFuture;
 use node::engine::io::Input;
+use node::fence::Target;
 use node::runtime::member::Member;
 use node::runtime::platform::{Duty, FenceMethodStatus, Fencer};
 

@@ -196,7 +196,7 @@ struct Rtc;
 impl Rtc {
     /// Covers `/sys/class` with a copy that has the RTC. `dir` is an empty directory, in which it is prepared.
     fn attach(dir: &Path) -> Self {
-        if !cluster::fence::watchdog::is_guest() {
+        if !node::fence::watchdog::is_guest() {
             need::skip("only a virtual machine reads its RTC");
         }
         let script = r#"mount --make-private -t tmpfs class "$1"; trap 'umount --lazy "$1"' EXIT

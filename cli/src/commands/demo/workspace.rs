@@ -9,13 +9,13 @@ use std::process::{Command, Stdio};
 use std::sync::Mutex;
 
 use anyhow::{Context, bail};
-use cluster::fence::process::ProcessHandle;
 use fuse_mount::daemon::guardian::GUARD;
 use mounts::registry::Registered;
 use rustix::io::Errno;
 use rustix::mount::UnmountFlags;
 use rustix::process::{Pid, Signal, kill_process};
 use support::proc::{self, Status};
+use support::process::ProcessHandle;
 
 /// The free space that the temporary directory needs, in bytes.
 const SPACE_MIN_BYTES: u64 = 700 << 20;

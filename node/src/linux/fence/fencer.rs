@@ -10,7 +10,6 @@ use block::aio::Veto;
 use cluster::area::descriptor::HostProcess;
 use cluster::engine::io::{self as membership, FenceMethodKind};
 use cluster::epoch::Epoch;
-use cluster::fence::Target;
 use cluster::id::{NodeId, Nonce};
 use futures_util::future::BoxFuture;
 use tokio::io::Interest;
@@ -18,6 +17,7 @@ use tokio::io::unix::AsyncFd;
 
 use super::{FenceMethodStatus, HostFencer, follow, power, reserve};
 use crate::engine::io::Input;
+use crate::fence::Target;
 use crate::linux::clock::now;
 use crate::linux::in_flight::Notes;
 use crate::linux::pause_notes::PauseNote;

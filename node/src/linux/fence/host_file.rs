@@ -10,11 +10,11 @@ use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use cluster::fence::agent::{AgentFence, AgentSet, Options};
 use toml_edit::{DocumentMut, Item, TableLike, Value};
 
 use super::options::{AGENT_TIMEOUT, Timer};
 pub use super::watchdog_timer::WatchdogChoice;
+use crate::fence::agent::{AgentFence, AgentSet, Options};
 
 const DIRECTORY: &str = "/etc/lunfs/fence";
 /// Replaces [`DIRECTORY`].

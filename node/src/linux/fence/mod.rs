@@ -41,12 +41,12 @@ use cluster::area::Area;
 use cluster::area::descriptor::Fences;
 use cluster::area::policy::Reserve;
 use cluster::engine::io::{FenceMethodKind, Input};
-use cluster::fence::agent::CheckedAgents;
-use cluster::fence::same_host::SameHostFence;
-use cluster::fence::{FenceError, FenceMethod, Target};
 use cluster::id::{NodeId, Nonce, Span};
 use parking_lot::Mutex;
 
+use crate::fence::agent::CheckedAgents;
+use crate::fence::same_host::SameHostFence;
+use crate::fence::{FenceError, FenceMethod, Target};
 use crate::linux::in_flight::Notes;
 pub use crate::runtime::platform::FenceMethodStatus;
 use attempts::FailedAttempts;

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::str::FromStr;
 use std::time::Duration;
 
-use cluster::fence::agent::AgentFence;
+use crate::fence::agent::AgentFence;
 
 /// Default limit for one action of a fence agent. Cloud agents wait up to 150 s for a machine to stop.
 pub(super) const AGENT_TIMEOUT: Duration = Duration::from_secs(300);

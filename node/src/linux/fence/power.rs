@@ -19,13 +19,13 @@ use std::time::{Duration, Instant};
 
 use cluster::area::descriptor::{Fences, HostProcess};
 use cluster::engine::status::MembershipRole;
-use cluster::fence::agent::CheckedAgents;
-use cluster::fence::{FenceError, Target};
 use cluster::id::NodeId;
 use serde::{Deserialize, Serialize};
 
 use super::host_lock::RUN_DIRECTORY;
 use super::{AGENT, FencingMember, describe_error, unusable};
+use crate::fence::agent::CheckedAgents;
+use crate::fence::{FenceError, Target};
 use crate::linux::clock::now;
 
 const POLL: Duration = Duration::from_secs(1);

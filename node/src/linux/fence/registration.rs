@@ -8,13 +8,12 @@ use std::fs::File;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use cluster::fence::FenceError;
-use cluster::fence::nvme::{Nvme, NvmeDevice};
-use cluster::fence::reservation::{ReservationFence, Reservations};
-use cluster::fence::scsi::{Scsi, SgDevice};
-
 use super::disk::{self, BackingDisk, DiskProtocol};
 use super::host_lock::RegistrationLock;
+use crate::fence::FenceError;
+use crate::fence::nvme::{Nvme, NvmeDevice};
+use crate::fence::reservation::{ReservationFence, Reservations};
+use crate::fence::scsi::{Scsi, SgDevice};
 
 const NAME: &str = "reservation";
 

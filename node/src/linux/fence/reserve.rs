@@ -18,19 +18,19 @@ use block::device::DeviceError;
 use cluster::area::Area;
 use cluster::area::descriptor::{HostProcess, NodeDescriptor};
 use cluster::area::heartbeat::Heartbeat;
-use cluster::fence::reservation::{Preempted, without_registration};
-use cluster::fence::same_host::SameHostFence;
-use cluster::fence::{FenceError, Target};
 use cluster::id::Nonce;
 use parking_lot::Mutex;
+use registers::SlotRegisters;
 use tokio::runtime::Handle;
 
 use super::describe_error;
 use super::disk::{BackingDisk, DiskProtocol};
 use super::host_lock::{RUN_DIRECTORY, UsageLock};
 use super::registration::DiskRegistration;
+use crate::fence::reservation::{Preempted, without_registration};
+use crate::fence::same_host::SameHostFence;
+use crate::fence::{FenceError, Target};
 use crate::linux::twins::TwinWatch;
-use registers::SlotRegisters;
 
 pub(in crate::linux) use retry::ConflictRetry;
 pub(in crate::linux) use upkeep::watch;

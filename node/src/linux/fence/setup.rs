@@ -6,13 +6,13 @@ use std::time::{Duration, Instant};
 
 use cluster::area::Area;
 use cluster::area::policy::Stored;
-use cluster::fence::agent::{AgentRejection, AgentSet, CheckedAgents};
 use cluster::times::DeadAfter;
 
 use super::host_file::{self, HostConfig, HostFile};
 use super::watchdog_timer::{TestedWatchdog, TimeoutBounds, WatchdogChoice};
 use super::{AGENT, FenceMethodStatus, FencingOptions, Method, WATCHDOG, describe_error};
 use crate::error::MountError;
+use crate::fence::agent::{AgentRejection, AgentSet, CheckedAgents};
 
 /// The limit of an agent's first probe, which a new mount and `lunfs fence set` wait for. A slower one is repeated in
 /// the background.

@@ -8,8 +8,6 @@ use std::sync::LazyLock;
 use std::time::Duration;
 
 use block::aio::Veto;
-use cluster::fence::FenceError;
-use cluster::fence::watchdog::{self, Watchdog};
 use cluster::id::Span;
 use cluster::times::{DeadAfter, Lease};
 use parking_lot::Mutex;
@@ -17,6 +15,8 @@ use parking_lot::Mutex;
 use super::methods::IS_UNSAFE;
 use super::options::Timer;
 use super::{WATCHDOG, unusable};
+use crate::fence::FenceError;
+use crate::fence::watchdog::{self, Watchdog};
 
 /// Time for peers to decide an eviction before the default timeout resets the machine.
 const MARGIN: Duration = Duration::from_secs(15);

@@ -7,12 +7,12 @@ use block::device::{DeviceError, Operation};
 use cluster::area::layout::SECTOR_BYTES;
 use cluster::engine::io as membership;
 use cluster::engine::steady::SteadyRead;
-use cluster::fence::Target;
 use futures_util::future::join_all;
 use parking_lot::Mutex;
 
 use super::{Member, State};
 use crate::engine::io::{Input, Output};
+use crate::fence::Target;
 use crate::runtime::platform::Duty;
 
 /// The interval between checks of a process that has not exited yet.

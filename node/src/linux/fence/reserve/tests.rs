@@ -10,7 +10,6 @@ use cluster::area::descriptor::Fences;
 use cluster::area::heartbeat::State;
 use cluster::area::register::RegisterRecord;
 use cluster::epoch::Epoch;
-use cluster::fence::reservation::Reservations;
 use cluster::id::{Generation, NodeId, SlotNo, SlotSet, Span};
 use cluster::times::Lease;
 use futures_util::FutureExt;
@@ -19,6 +18,7 @@ use super::super::registration::{PathId, PathSource, PathToDisk};
 use super::retry::ConflictRetry;
 use super::upkeep::EpochNodes;
 use super::*;
+use crate::fence::reservation::Reservations;
 
 #[derive(Default)]
 struct LogicalUnit {

@@ -6,13 +6,13 @@ use std::time::{Duration, Instant};
 
 use cluster::area::descriptor::{Fences, NodeDescriptor};
 use cluster::engine::status::MembershipRole;
-use cluster::fence::FenceError;
-use cluster::fence::reservation::{Audit, Restored};
 
 use super::super::disk;
 use super::registers::SlotRegisters;
 use super::{Reserver, describe_error, shared_initiator, unreadable, unusable};
 use crate::engine::io::Output;
+use crate::fence::FenceError;
+use crate::fence::reservation::{Audit, Restored};
 use crate::linux::clock::now;
 use crate::linux::fence::FencingMember;
 

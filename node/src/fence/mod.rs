@@ -2,20 +2,19 @@
 //!
 //! Each method has a probe, which tests whether it works on this host, and a fence operation, which returns a fencing
 //! confirmation or the reason for its failure. Both block, so the engine's driver runs them on separate threads. The
-//! [engine](crate::engine) chooses the method for each victim.
+//! [engine](cluster::engine) chooses the method for each victim.
 
 pub mod agent;
 pub mod machine;
 pub mod nvme;
-pub mod process;
 pub mod reservation;
 pub mod same_host;
 pub mod scsi;
 pub mod watchdog;
 mod watchdog_mux;
 
-use crate::area::descriptor::NodeDescriptor;
-use crate::id::NodeId;
+use cluster::area::descriptor::NodeDescriptor;
+use cluster::id::NodeId;
 
 /// The node to fence.
 #[derive(Debug, Clone)]
@@ -71,7 +70,7 @@ pub trait FenceMethod {
 
     /// Fences `target`. Success is a fencing confirmation: the victim can submit no further write. With a reservation,
     /// its earlier writes have been aborted or waited for. With other methods they may reach the disk within
-    /// [`drain`](crate::times::Times::drain), for which the engine waits.
+    /// [`drain`](cluster::times::Times::drain), for which the engine waits.
     ///
     /// # Errors
     /// The reason why the fencing is not confirmed. The victim may be fenced nevertheless.

@@ -3,8 +3,8 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use cluster::fence::FenceError;
-use cluster::fence::watchdog::{Watchdog, is_guest};
+use node::fence::FenceError;
+use node::fence::watchdog::{Watchdog, is_guest};
 
 use crate::Report;
 

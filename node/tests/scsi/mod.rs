@@ -9,10 +9,10 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use cluster::area::descriptor::{Fences, HostProcess, NodeDescriptor};
-use cluster::fence::reservation::ReservationFence;
-use cluster::fence::scsi::{Carrier, Refused, Scsi};
-use cluster::fence::{FenceMethod, Target};
 use cluster::id::{Generation, NodeId, Nonce, SlotNo};
+use node::fence::reservation::ReservationFence;
+use node::fence::scsi::{Carrier, Refused, Scsi};
+use node::fence::{FenceMethod, Target};
 
 pub const PREEMPT: u8 = 4;
 pub const PREEMPT_AND_ABORT: u8 = 5;

@@ -12,8 +12,9 @@ mod set;
 use std::ffi::OsString;
 use std::time::Duration;
 
-use super::{FenceError, FenceMethod, Target};
 use process::ActionOutput;
+
+use super::{FenceError, FenceMethod, Target};
 pub use set::{AgentRejection, AgentSet, CheckedAgents, Options};
 
 const NAME: &str = "fence agent";

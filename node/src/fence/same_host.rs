@@ -11,12 +11,12 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use cluster::area::descriptor::HostProcess;
 use support::proc::{self, Stat};
+use support::process::ProcessHandle;
 
 use super::machine::MachineId;
-use super::process::ProcessHandle;
 use super::{FenceError, FenceMethod, Target};
-use crate::area::descriptor::HostProcess;
 
 const NAME: &str = "same host";
 

@@ -12,9 +12,10 @@ use std::io;
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 
+use sense::ILLEGAL_REQUEST;
+
 use super::FenceError;
 use super::reservation::Reservations;
-use sense::ILLEGAL_REQUEST;
 pub use sense::Refused;
 
 const NAME: &str = "SCSI reservation";

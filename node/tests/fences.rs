@@ -6,10 +6,10 @@ use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use cluster::area::descriptor::{HostProcess, NodeDescriptor};
-use cluster::fence::agent::{AgentFence, AgentSet};
-use cluster::fence::same_host::{SameHostFence, host_of};
-use cluster::fence::{FenceError, FenceMethod, Target};
 use cluster::id::{Generation, NodeId, Nonce, SlotNo};
+use node::fence::agent::{AgentFence, AgentSet};
+use node::fence::same_host::{SameHostFence, host_of};
+use node::fence::{FenceError, FenceMethod, Target};
 
 fn target(nonce: u64, name: &str, host: HostProcess) -> Target {
     Target {

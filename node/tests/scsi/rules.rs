@@ -3,8 +3,8 @@
 use std::time::{Duration, Instant};
 
 use cluster::area::descriptor::{Fences, NodeDescriptor};
-use cluster::fence::reservation::{Audit, Preempted, Restored};
-use cluster::fence::{FenceError, FenceMethod};
+use node::fence::reservation::{Audit, Preempted, Restored};
+use node::fence::{FenceError, FenceMethod};
 
 use super::{Disk, member, target};
 

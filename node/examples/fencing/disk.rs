@@ -9,9 +9,9 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use cluster::area::descriptor::NodeDescriptor;
-use cluster::fence::reservation::{ReservationFence, Reservations};
-use cluster::fence::{FenceError, FenceMethod, Target};
 use cluster::id::{Generation, NodeId, Nonce, SlotNo};
+use node::fence::reservation::{ReservationFence, Reservations};
+use node::fence::{FenceError, FenceMethod, Target};
 
 use crate::Report;
 

@@ -1,11 +1,10 @@
 //! Fencing by SCSI reservation, against a mock target that follows SPC-4 and can imitate the deviations of LIO and tgt.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, unreachable_pub)] // a test
 
-use cluster::fence::reservation::{Audit, Restored};
-use cluster::fence::{FenceError, FenceMethod};
+use node::fence::reservation::{Audit, Restored};
+use node::fence::{FenceError, FenceMethod};
 
-use crate::scsi;
-use crate::scsi::{ALL_TG_PT, APTPL, Disk, PREEMPT, PREEMPT_AND_ABORT, Unit, member, target};
+use crate::scsi::{self, ALL_TG_PT, APTPL, Disk, PREEMPT, PREEMPT_AND_ABORT, Unit, member, target};
 
 #[test]
 fn all_safety_rules_hold() {

@@ -7,9 +7,10 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use cluster::area::descriptor::{Fences, NodeDescriptor};
+use cluster::times::Lease;
+
 use super::{FenceError, FenceMethod, Target};
-use crate::area::descriptor::{Fences, NodeDescriptor};
-use crate::times::Lease;
 
 const NAME: &str = "reservation";
 const NO_PATH: &str = "no working path to the disk";

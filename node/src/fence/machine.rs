@@ -6,7 +6,7 @@
 
 use std::path::Path;
 
-use crate::area::descriptor::MACHINE_PREFIX_BYTES;
+use cluster::area::descriptor::MACHINE_PREFIX_BYTES;
 
 /// The bytes of an identity that precede its tag.
 const UNTAGGED_BYTES: usize = 12;
@@ -108,7 +108,7 @@ fn permanent_addresses(net: &Path) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::area::descriptor::HostProcess;
+    use cluster::area::descriptor::HostProcess;
 
     #[test]
     fn a_clone_is_not_a_later_boot_and_an_earlier_release_is_still_local() {

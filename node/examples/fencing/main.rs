@@ -15,8 +15,8 @@ mod timer;
 use std::fs::File;
 use std::process::ExitCode;
 
-use cluster::fence::nvme::{Nvme, NvmeDevice};
-use cluster::fence::scsi::{Scsi, SgDevice};
+use node::fence::nvme::{Nvme, NvmeDevice};
+use node::fence::scsi::{Scsi, SgDevice};
 
 /// Prints the result of each check, and counts the failures.
 pub(crate) struct Report {
