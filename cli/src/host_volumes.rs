@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 
-use fuse_mount::mount::leftover;
+use daemon::system::leftover;
 use mounts::client::Daemon;
 use mounts::{fstab, spec};
 

@@ -13,7 +13,8 @@ use std::fs::File;
 use std::io::{self, Read, Write};
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
-use std::sync::atomic::{AtomicU8, Ordering::SeqCst};
+use std::sync::atomic::AtomicU8;
+use std::sync::atomic::Ordering::SeqCst;
 
 use rustix::mm::{MapFlags, MsyncFlags, ProtFlags};
 use rustix::mount::{MountFlags, UnmountFlags};

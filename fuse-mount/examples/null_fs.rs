@@ -15,12 +15,12 @@ use fs_core::types::addr::InodeNo;
 use fs_core::types::attr::{
     Attr, Caller, DirEntry, FileKind, OpenFlags, RenameMode, SeekTarget, SetAttr, Timestamp, WriteFlags,
 };
-use fuse_mount::kernel::{
+use fuse::syscall::{self, Source};
+use fuse::{
     Attributes, Entry, Errno, FuseNodeId, LookupResult, Opened, Process, Reader, Service, Session, StatfsReply,
     Transport, TransportOptions,
 };
-use fuse_mount::mount::options::Options;
-use fuse_mount::mount::syscall::{self, FsType, Source};
+use mounts::mountinfo::FsType;
 
 const FOREVER: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
 const BLOCK_BYTES: u32 = 4096;
@@ -315,9 +315,9 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     };
     let options = TransportOptions { transport, ..TransportOptions::default() };
     let runtime = tokio::runtime::Builder::new_multi_thread().build()?;
-    let fuse = syscall::open_fuse()?;
+    let fuse = mounts::features::open_fuse()?;
     let source = Source { kind: FsType::Fuse, device: Path::new("null"), block_bytes: 0 };
-    syscall::mount(&fuse, source, &dir, &Options::default())?;
+    syscall::mount(&fuse, source, &dir, rustix::mount::MountFlags::empty(), &[])?;
     let service = Arc::new(NullFs::new(&options));
     let session = Session::open(fuse, service, runtime.handle().clone(), options)?;
     syscall::set_readahead(syscall::mounted_at(&dir)?.fs, options.write_max_bytes);

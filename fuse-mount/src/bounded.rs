@@ -17,7 +17,7 @@ const WAIT_MAX: Duration = Duration::from_millis(1500);
 static RUNNING: Semaphore = Semaphore::const_new(64);
 
 /// Interrupts lock requests at an unmount, which must not wait for a failed node.
-pub(crate) struct UnmountInterrupt(pub(crate) Arc<Fs>);
+pub struct UnmountInterrupt(pub Arc<Fs>);
 
 impl Interrupt for UnmountInterrupt {
     fn came(&self) -> Pin<Box<dyn Future<Output = ()> + Send + '_>> {
@@ -27,7 +27,7 @@ impl Interrupt for UnmountInterrupt {
 
 /// Returns `None` if `query` takes longer than [`WAIT_MAX`], or if too many queries are running. A late query continues
 /// in the background, because an operation must not be dropped.
-pub(crate) async fn run<T, F>(fs: &Arc<Fs>, query: impl FnOnce(Arc<Fs>) -> F) -> Result<Option<T>, FsError>
+pub async fn run<T, F>(fs: &Arc<Fs>, query: impl FnOnce(Arc<Fs>) -> F) -> Result<Option<T>, FsError>
 where
     T: Send + 'static,
     F: Future<Output = Result<T, FsError>> + Send + 'static,

@@ -18,19 +18,19 @@ use crate::programs::processes::Proc;
 use crate::takeover::{self, Ledger, Tracker};
 
 /// The frontend of one mount.
-pub(crate) struct FuseFrontend {
-    pub(crate) cache: Arc<KernelCache>,
-    pub(crate) platform: takeover::TrackerHost,
+pub struct FuseFrontend {
+    pub cache: Arc<KernelCache>,
+    pub platform: takeover::TrackerHost,
     /// Set when the node has joined. This forms a reference cycle: the file locks refer to the node, which refers to
     /// this frontend.
-    pub(crate) file_locks: Mutex<Option<Arc<FileLocks>>>,
+    pub file_locks: Mutex<Option<Arc<FileLocks>>>,
     /// The tracker that is notified when a peer fails.
     peer_failure_tracker: OnceLock<Weak<Tracker>>,
     /// The epoch before the first failure that has preceded that tracker.
     unreported_failure: Mutex<Option<u64>>,
     /// The same tracker, but set only if a new daemon would take over the connection.
-    pub(crate) tracker: OnceLock<Weak<Tracker>>,
-    pub(crate) epoch: Mutex<Option<Epoch>>,
+    pub tracker: OnceLock<Weak<Tracker>>,
+    pub epoch: Mutex<Option<Epoch>>,
     is_writable: bool,
     is_successor: bool,
     /// The latest durable heartbeat and commit, and the ledger that keeps them for the next daemon.
@@ -38,16 +38,16 @@ pub(crate) struct FuseFrontend {
 }
 
 impl FuseFrontend {
-    pub(crate) fn new(runtime: Handle) -> Self {
+    pub fn new(runtime: Handle) -> Self {
         let clock = Arc::new(Uptime(runtime.clone(), std::time::Instant::now()));
         Self::with_platform(takeover::TrackerHost { clock, processes: Arc::new(Proc(runtime)) })
     }
 
-    pub(crate) fn locks(&self) -> Option<Arc<FileLocks>> {
+    pub fn locks(&self) -> Option<Arc<FileLocks>> {
         self.file_locks.lock().clone()
     }
 
-    pub(crate) fn with_platform(platform: takeover::TrackerHost) -> Self {
+    pub fn with_platform(platform: takeover::TrackerHost) -> Self {
         Self {
             cache: Arc::new(KernelCache::new(Arc::clone(&platform.clock))),
             platform,
@@ -63,12 +63,12 @@ impl FuseFrontend {
     }
 
     /// `durable` is the last record of the mount's previous daemon.
-    pub(crate) fn of_mount(self, is_writable: bool, is_successor: bool, durable: Option<Durable>) -> Self {
+    pub fn of_mount(self, is_writable: bool, is_successor: bool, durable: Option<Durable>) -> Self {
         Self { is_writable, is_successor, durable: Mutex::new((durable, None)), ..self }
     }
 
     /// Notifies `tracker` of the failures of peers, including those since this node has joined.
-    pub(crate) fn report_failures_to(&self, tracker: &Arc<Tracker>) {
+    pub fn report_failures_to(&self, tracker: &Arc<Tracker>) {
         // A successor has seen its predecessor fail, and its tracker begins with a recovery window of its own.
         self.unreported_failure.lock().take_if(|_| tracker.ledger().get(takeover::HeaderField::Incarnation) > 0);
         self.peer_failure_tracker.set(Arc::downgrade(tracker)).ok();
@@ -90,7 +90,7 @@ impl FuseFrontend {
 
     /// Records the node's durable heartbeat and commit in `ledger` from now on. Must be called before the first
     /// request.
-    pub(crate) fn record_in(&self, ledger: &Arc<Ledger>) {
+    pub fn record_in(&self, ledger: &Arc<Ledger>) {
         let mut durable = self.durable.lock();
         if let Some(latest) = durable.0 {
             ledger.set_durable(latest);

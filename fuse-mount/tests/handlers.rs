@@ -11,9 +11,9 @@ use fs_core::fs::{Fs, MountOptions};
 use fs_core::types::attr::{
     Caller, FileKind, OpenFlags, RenameMode, SeekTarget, SetAttr, SetXattr, Timestamp, WriteFlags, XattrMode,
 };
-use fuse_mount::daemon::clock::Clock;
+use fuse::{Entry, Errno, FuseNodeId, LookupResult, Process, Reader};
 use fuse_mount::handlers::Handlers;
-use fuse_mount::kernel::{Entry, Errno, FuseNodeId, LookupResult, Process, Reader};
+use node::linux::clock::Clock;
 
 const VOLUME_BYTES: u64 = 64 << 20;
 const ROOT: FuseNodeId = FuseNodeId::ROOT;

@@ -44,7 +44,7 @@ macro_rules! declare {
         $(
             $(#[doc = $doc])+
             #[allow(non_upper_case_globals)]
-            pub(crate) const $name: &str = stringify!($name);
+            pub const $name: &str = stringify!($name);
         )+
     )+};
 }

@@ -7,11 +7,12 @@ use anyhow::{Context, anyhow, bail, ensure};
 use block::claim::{Claim, Sharing};
 use clap::Args;
 use control::faults::{Cleared, Faults};
-use fuse_mount::mount::{leftover, target};
+use daemon::system::leftover;
 use inspect::health::faults;
 use inspect::volume::Volume;
 use inspect::{cluster_area, presence};
 use mounts::client::{Daemon, ResolvedSpec};
+use mounts::target;
 
 use super::status::show_faults;
 use super::{Command, Run};

@@ -5,12 +5,12 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use clap::Args;
-use fuse_mount::error::one_line;
-use fuse_mount::mount::leftover;
-use fuse_mount::mount::options::Options;
+use daemon::system::leftover;
+use daemon::system::options::Options;
 use inspect::doctor::{Finding, Verdict, examine_host, examine_with};
 use monitor::Part;
 use mounts::client::ResolvedSpec;
+use node::error::one_line;
 
 use super::monitor::companion;
 use super::{Command, Run};

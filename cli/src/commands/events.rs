@@ -8,8 +8,8 @@ use std::time::Duration;
 use anyhow::{Context, bail};
 use clap::Args;
 use cluster::area::ring::Event;
+use daemon::system::leftover;
 use fs_core::types::attr::Timestamp;
-use fuse_mount::mount::leftover;
 use inspect::cluster_area;
 use inspect::text::date;
 use mounts::client::{Daemon, ResolvedSpec};
@@ -50,7 +50,7 @@ pub(crate) struct Events {
 impl Run for Events {
     fn run(self) -> anyhow::Result<ExitCode> {
         if let Some(lock_file) = &self.notifier {
-            fuse_mount::daemon::events::program::run_for_each_event(lock_file)?;
+            daemon::server::events::program::run_for_each_event(lock_file)?;
             return Ok(ExitCode::SUCCESS);
         }
         let device = match self.spec.as_deref().map(ResolvedSpec::find).transpose()? {

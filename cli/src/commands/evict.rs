@@ -5,7 +5,7 @@ use std::process::ExitCode;
 
 use clap::Args;
 use control::Command as Request;
-use fuse_mount::daemon;
+use daemon::server;
 use mounts::client::ResolvedSpec;
 
 use super::{Command, Run};
@@ -43,7 +43,7 @@ impl Run for Evict {
                     daemon.call(Request::Bury { node: node.clone() })?;
                 }
             }
-            ResolvedSpec::Device(device) => daemon::recover_dead_nodes(&device, &self.nodes)?,
+            ResolvedSpec::Device(device) => server::recover_dead_nodes(&device, &self.nodes)?,
         }
         history::record(&self.spec);
         let mut out = Printer::new(self.format);

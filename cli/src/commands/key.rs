@@ -7,10 +7,10 @@ use anyhow::{Context, anyhow, bail, ensure};
 use clap::{Args, Subcommand};
 use cluster::area::keys::KeyState;
 use control::ExtendedCommand;
-use fuse_mount::error::MountError;
 use inspect::cluster_area;
 use mounts::client::ResolvedSpec;
 use node::admin::offline::{Access, open_raw};
+use node::error::MountError;
 
 use super::{Command, Run};
 use crate::history;

@@ -8,9 +8,9 @@ use anyhow::Context;
 use block::OpenOptions;
 use clap::Args;
 use control::Command as Request;
+use daemon::server::foreign;
 use fs_core::error::FsError;
 use fs_core::ops::label;
-use fuse_mount::daemon::foreign;
 use mounts::client::ResolvedSpec;
 use node::admin::offline::{Access, open_raw};
 

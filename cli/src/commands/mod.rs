@@ -158,19 +158,18 @@ pub(crate) fn lunfs() -> clap::Command {
 pub(crate) fn main(arguments: Vec<OsString>) -> ExitCode {
     if let [program, first, rest @ ..] = &arguments[..]
         && program == "lunfs"
-        && first == fuse_mount::daemon::proxy::ARGUMENT
+        && first == daemon::server::proxy::ARGUMENT
     {
-        return fuse_mount::daemon::proxy::run_as_proxy(rest).into();
+        return daemon::server::proxy::run_as_proxy(rest).into();
     }
     if let [program, first, rest @ ..] = &arguments[..]
         && program == "lunfs"
-        && first == fuse_mount::daemon::anchor::server::ARGUMENT
+        && first == daemon::server::anchor::server::ARGUMENT
     {
-        return fuse_mount::daemon::anchor::server::run_as_server(rest).into();
+        return daemon::server::anchor::server::run_as_server(rest).into();
     }
-    if matches!(&arguments[..], [program, only] if program == "lunfs" && only == fuse_mount::daemon::recorder::ARGUMENT)
-    {
-        return fuse_mount::daemon::recorder::run_as_recorder().into();
+    if matches!(&arguments[..], [program, only] if program == "lunfs" && only == daemon::server::recorder::ARGUMENT) {
+        return daemon::server::recorder::run_as_recorder().into();
     }
     if let Some(status) = crate::systemd::run(&arguments) {
         return status;

@@ -4,12 +4,12 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::Args;
-use fuse_mount::daemon::{self, MountRequest, detach, guardian};
-use fuse_mount::error::{MountError, one_line, status};
-use fuse_mount::mount::options::Options;
-use fuse_mount::mount::remount::remount;
-use fuse_mount::mount::secret_option;
+use daemon::helpers::remount::remount;
+use daemon::server::{self, MountRequest, detach, guardian};
+use daemon::system::options::Options;
+use daemon::system::secret_option;
 use mounts::client::Daemon;
+use node::error::{MountError, one_line, status};
 
 use super::monitor::companion;
 use super::{Command, Run};
@@ -186,7 +186,7 @@ impl Run for MountCommand {
             return Ok(guardian::run_as_guardian(&request).into());
         }
         if self.detached {
-            return Ok(daemon::run_as_daemon(&request).into());
+            return Ok(server::run_as_daemon(&request).into());
         }
         if request.options.remount {
             return Ok(remount(&request).map_or_else(|error| failed(&error), |()| ExitCode::SUCCESS));
@@ -206,11 +206,11 @@ impl Run for MountCommand {
             }
         };
         if request.options.foreground {
-            let ended = daemon::run_in_foreground(&request);
+            let ended = server::run_in_foreground(&request);
             support::log::finish();
             return Ok(ended.map_or_else(|error| failed(&error), |()| ExitCode::SUCCESS));
         }
-        if let Err(error) = daemon::start(&request, &detach::arguments_with(DETACHED)) {
+        if let Err(error) = server::start(&request, &detach::arguments_with(DETACHED)) {
             return Ok(failed(&error));
         }
         if !self.f {

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use anyhow::ensure;
 use clap::Args;
-use fuse_mount::mount::options::without_secrets;
+use daemon::system::options::without_secrets;
 use mounts::client::{Daemon, ResolvedSpec};
 use mounts::fstab;
 use serde_json::Value;

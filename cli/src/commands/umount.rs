@@ -4,8 +4,8 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::Args;
-use fuse_mount::error::{one_line, status};
-use fuse_mount::mount::umount::{UmountOptions, Unmounted, umount};
+use daemon::helpers::umount::{UmountOptions, Unmounted, umount};
+use node::error::{one_line, status};
 
 use super::{Command, Run};
 

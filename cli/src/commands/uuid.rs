@@ -6,8 +6,8 @@ use std::sync::Arc;
 
 use anyhow::{Context, anyhow, bail, ensure};
 use clap::Args;
+use daemon::server::foreign;
 use fs_core::format::superblock::Superblock;
-use fuse_mount::daemon::foreign;
 use inspect::access::{Busy, Target};
 use mounts::client::ResolvedSpec;
 use node::linux::fence::host_file;

@@ -4,7 +4,7 @@ use std::os::unix::fs::symlink;
 use std::path::Path;
 
 use anyhow::{Context, Result};
-use fuse_mount::daemon::{BOOT_DISKS, NEW_DISKS};
+use daemon::server::{BOOT_DISKS, NEW_DISKS};
 use mounts::fstab::{self, Line};
 
 use super::{DISK_APPEARED, GENERATE, mount_stem, quoted, unit_stem};

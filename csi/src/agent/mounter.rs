@@ -1,7 +1,7 @@
 //! Formats the disk once, keeps the pool mounted while the node needs it, and upgrades its daemon.
 
 use anyhow::{Context, bail, ensure};
-use fuse_mount::mount::leftover;
+use daemon::system::leftover;
 use mounts::mountinfo::Mount;
 use mounts::registry::{self, Registered, State, awaits_daemon};
 use support::proc;

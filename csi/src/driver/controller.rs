@@ -5,7 +5,7 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::sync::Arc;
 use std::time::Duration;
 
-use fuse_mount::quota::directory as quota;
+use fuse::quota::directory as quota;
 use rustix::fs::{Mode, RenameFlags, fsync};
 use rustix::io::Errno;
 use tonic::{Code, Status};

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use control::ExtendedCommand;
 use control::copy::{INODES_MAX, NAME, PAUSE_MAX, Report, State};
-use fuse_mount::quota::directory as quota;
+use fuse::quota::directory as quota;
 use mounts::client::ControlError;
 use rustix::fs::RenameFlags;
 use rustix::io::Errno;

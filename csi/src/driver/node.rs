@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use fuse_mount::quota::directory as quota;
+use fuse::quota::directory as quota;
 use mounts::mountinfo::{self, Mount};
 use mounts::registry::{Registered, awaits_daemon};
 use parking_lot::Mutex;

@@ -10,12 +10,12 @@ use std::time::Duration;
 use fs_core::ops::handle::Orphan;
 use fs_core::types::addr::InodeNo;
 use fs_core::types::attr::FileKind;
+use fuse::{Errno, FuseNodeId};
 
 use super::cache::KernelCache;
 use super::handles::{KIND_BITS, MAPPER, READDIR_CACHE, READER, WRITER, kind_of};
 use super::pages::ALL;
 use super::{CachePolicy, Coherence};
-use crate::kernel::{Errno, FuseNodeId};
 use crate::takeover::{HeaderField, InheritedInode, Inventory, Ledger, StoredDentry, Tracker};
 
 /// The kernel starts a timeout when the requester wakes up, which is later than the reply.
@@ -23,7 +23,7 @@ const EXPIRY_SLACK: Duration = Duration::from_millis(250);
 
 impl Coherence {
     /// Starts to use the connection's ledger. Called before the first request.
-    pub(crate) fn record_in(&self, ledger: &Arc<Ledger>) {
+    pub fn record_in(&self, ledger: &Arc<Ledger>) {
         self.opens.store(Tracker::first_handle(ledger) >> KIND_BITS, Ordering::Relaxed);
         ledger.set(HeaderField::OmitsOpens, self.omits_opens.into());
         match &self.policy {
@@ -37,7 +37,7 @@ impl Coherence {
     }
 
     /// Called when this daemon has left the connection to the next one.
-    pub(crate) fn on_handover(&self) {
+    pub fn on_handover(&self) {
         if let Some(cache) = self.shared() {
             cache.table.lock().close_store();
             cache.is_handed_over.send_replace(true);
@@ -56,7 +56,7 @@ impl Coherence {
     }
 
     /// Verifies an inherited inode, takes one reference to it, and treats the kernel's cached copy as stale.
-    pub(crate) async fn adopt(&self, ino: InodeNo, inherited: InheritedInode, orphan: Orphan) -> Result<(), Errno> {
+    pub async fn adopt(&self, ino: InodeNo, inherited: InheritedInode, orphan: Orphan) -> Result<(), Errno> {
         let Some(cache) = self.shared() else { return Err(Errno::STALE) };
         let node = inherited.node;
         let attr = match node {
@@ -102,24 +102,24 @@ impl KernelCache {
 
     /// How long the kernel may still use a dentry with a short timeout. Such dentries are not in the ledger, so the
     /// next daemon cannot check them.
-    pub(crate) fn time_until_expiry(&self, ledger: &Ledger) -> Duration {
+    pub fn time_until_expiry(&self, ledger: &Ledger) -> Duration {
         (Duration::from_micros(ledger.get(HeaderField::CacheExpiry)) + EXPIRY_SLACK)
             .saturating_sub(self.env.monotonic())
     }
 
     /// The dentries with a long timeout, except those involved in a local change in progress. `None`: the ledger has no
     /// dentries at all.
-    pub(crate) fn stored_dentries(&self) -> Option<Vec<Arc<StoredDentry>>> {
+    pub fn stored_dentries(&self) -> Option<Vec<Arc<StoredDentry>>> {
         self.table.lock().stored_dentries()
     }
 
     /// Drops the record of `dentry`, because the kernel will look it up again before using it.
-    pub(crate) fn note_expired(&self, dentry: &Arc<StoredDentry>) {
+    pub fn note_expired(&self, dentry: &Arc<StoredDentry>) {
         self.table.lock().note_expired(dentry);
     }
 
     /// While this is set, no reply gets a timeout.
-    pub(crate) fn set_uncached(&self, is_uncached: bool) {
+    pub fn set_uncached(&self, is_uncached: bool) {
         self.is_uncached.store(is_uncached, Ordering::SeqCst);
     }
 }

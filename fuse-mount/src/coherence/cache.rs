@@ -5,6 +5,7 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use fs_core::types::env::Env;
+use fuse::{FuseNodeId, TICK_MAX};
 use node::runtime::Gate;
 use node::runtime::platform::Clock;
 use parking_lot::Mutex;
@@ -14,7 +15,6 @@ use super::dentries::Relocations;
 use super::kernel::{Kernel, MountProbe};
 use super::table::CacheTable;
 use super::timeouts::{CacheTime, TIMEOUT_MAX};
-use crate::kernel::{FuseNodeId, TICK_MAX};
 use crate::takeover::{HeaderField, Ledger};
 
 /// The interval of polls for something that the kernel does not signal.
@@ -22,7 +22,7 @@ pub(super) const POLL: Duration = Duration::from_millis(1);
 
 /// Whether other nodes can change the volume, and so what the kernel may cache.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum CacheMode {
+pub enum CacheMode {
     /// No other node can change it. Nothing expires.
     Private,
     /// No other node can change it while this node has its lease. Nothing expires; the daemon invalidates on a lease
@@ -38,18 +38,18 @@ pub(crate) enum CacheMode {
 }
 
 impl CacheMode {
-    pub(crate) const fn is_shared(self) -> bool {
+    pub const fn is_shared(self) -> bool {
         matches!(self, Self::Strict | Self::Cached)
     }
 }
 
 /// Tracks everything that the kernel may have cached for one shared mount.
-pub(crate) struct KernelCache {
-    pub(crate) clock: Arc<dyn Clock>,
+pub struct KernelCache {
+    pub clock: Arc<dyn Clock>,
     /// Provides the monotonic time that the ledger uses, which all daemons of the mount share.
     pub(super) env: Arc<dyn Env>,
     /// The node's lease, which no cache timeout may outlast.
-    pub(crate) lease: OnceLock<Arc<Gate>>,
+    pub lease: OnceLock<Arc<Gate>>,
     /// The connection, the inode that the kernel knows as [`FuseNodeId::ROOT`], and the mode.
     connection: OnceLock<(Arc<dyn Kernel>, u64, CacheMode)>,
     pub(super) table: Mutex<CacheTable>,
@@ -72,7 +72,7 @@ impl std::fmt::Debug for KernelCache {
 }
 
 impl KernelCache {
-    pub(crate) fn new(clock: Arc<dyn Clock>) -> Self {
+    pub fn new(clock: Arc<dyn Clock>) -> Self {
         Self {
             env: clock.env(),
             clock,
@@ -103,7 +103,7 @@ impl KernelCache {
         CacheTime::from_micros(self.clock.now().0)
     }
 
-    pub(crate) fn node_of(&self, number: u64) -> FuseNodeId {
+    pub fn node_of(&self, number: u64) -> FuseNodeId {
         if self.connection.get().is_some_and(|(_, root, _)| *root == number) {
             FuseNodeId::ROOT
         } else {

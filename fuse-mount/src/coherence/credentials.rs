@@ -5,9 +5,9 @@ use std::sync::Arc;
 use fs_core::types::addr::InodeNo;
 use fs_core::types::attr::Ownership;
 use fs_core::types::credentials::CallerCredentials;
+use fuse::requester;
 
 use super::cache::KernelCache;
-use crate::kernel::requester;
 
 /// The credentials of the thread that sent the running request. Holds the cache if the mount is shared.
 #[derive(Debug)]

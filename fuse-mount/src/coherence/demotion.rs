@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use fs_core::glock::service::{self, Done};
+use fuse::{FuseNodeId, TICK_MAX};
 
 use super::attributes::AttributeTimeout;
 use super::cache::{KernelCache, POLL};
@@ -11,7 +12,6 @@ use super::kernel::Kernel;
 use super::pages::{ALL, PageInvalidation};
 use super::table::{CacheTable, CachedInode};
 use super::timeouts::CacheTime;
-use crate::kernel::{FuseNodeId, TICK_MAX};
 
 impl CacheTable {
     /// Records that a peer may change the inode: replies in flight get no timeout, and a directory's dentries must be
@@ -73,7 +73,7 @@ impl CacheTable {
 
 impl KernelCache {
     /// Begins to demote an inode's glock: to shared if `keeps_shared`, and otherwise to unlocked.
-    pub(crate) fn demote(self: &Arc<Self>, number: u64, keeps_shared: bool) -> Demotion<'_> {
+    pub fn demote(self: &Arc<Self>, number: u64, keeps_shared: bool) -> Demotion<'_> {
         let node = self.node_of(number);
         if !keeps_shared {
             self.table.lock().begin_demotion(node, self.now());
@@ -85,7 +85,7 @@ impl KernelCache {
 
     /// Called when the FUSE session has ended. Returns when the kernel serves nothing from its caches, so that the
     /// glocks can be unlocked.
-    pub(crate) async fn drain(self: &Arc<Self>) {
+    pub async fn drain(self: &Arc<Self>) {
         drop(self.invalidate_open_files().await);
         if self.kernel().is_some_and(Kernel::is_aborted_and_mounted) {
             self.invalidate_all_attributes();
@@ -105,7 +105,7 @@ impl KernelCache {
 
 /// A demotion of an inode's glock. In a demotion to unlocked, no reply gets a timeout for the inode until this is
 /// dropped.
-pub(crate) struct Demotion<'a> {
+pub struct Demotion<'a> {
     cache: &'a Arc<KernelCache>,
     node: FuseNodeId,
     keeps_shared: bool,
@@ -114,7 +114,7 @@ pub(crate) struct Demotion<'a> {
 
 impl Demotion<'_> {
     /// Invalidates attributes and pages while local operations still run, since the kernel may wait for one.
-    pub(crate) async fn invalidate(&self) {
+    pub async fn invalidate(&self) {
         let pages = async {
             if !mutant!(KeepPages) {
                 self.pages.invalidate().await;
@@ -125,7 +125,7 @@ impl Demotion<'_> {
 
     /// Called while no operation holds the glock. Returns false if the kernel has cached pages again, so that
     /// `invalidate` must be repeated.
-    pub(crate) fn complete(&self) -> bool {
+    pub fn complete(&self) -> bool {
         if !self.pages.is_complete() && !mutant!(KeepPages) {
             return false;
         }

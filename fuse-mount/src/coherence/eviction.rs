@@ -3,9 +3,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use fuse::FuseNodeId;
+
 use super::cache::KernelCache;
 use super::glock_history::Ticket;
-use crate::kernel::FuseNodeId;
 
 /// A prune has no effect while a system call uses the dentry, and close(2) still does when it sends RELEASE. Before
 /// Linux 6.18 the daemon may also skip it. No request marks the end of either, so the prune is repeated until FORGET

@@ -11,8 +11,8 @@ use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-pub use crate::caller::{Destination, ThreadState, WaitChannel};
-use crate::kernel::{Errno, FuseNodeId, FuseProtocol};
+pub use fuse::caller::{Destination, ThreadState, WaitChannel};
+use fuse::{Errno, FuseNodeId, FuseProtocol};
 
 /// A call into the kernel that can wait for a lock that a request holds. It has already started, and continues if this
 /// future is dropped.
@@ -108,7 +108,7 @@ pub struct MountProbe {
 
 /// The receiver of a reply with a smaller size.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Shrinker {
+pub enum Shrinker {
     Thread(u32),
     /// The number of a probe. Its thread goes on to serve others.
     Probe(u64),

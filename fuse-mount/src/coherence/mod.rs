@@ -36,7 +36,7 @@ mod dentries;
 mod eviction;
 mod glock_history;
 mod handles;
-pub(crate) mod kernel;
+pub mod kernel;
 mod kernel_versions;
 mod linux;
 mod opens;
@@ -51,15 +51,14 @@ use std::collections::BTreeSet;
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, OnceLock};
 
-use fs_core::fs::Fs;
-use parking_lot::Mutex;
-
-use crate::kernel::FuseNodeId;
 use attributes::FailedWrites;
-pub(crate) use cache::{CacheMode, KernelCache};
+pub use cache::{CacheMode, KernelCache};
+use fs_core::fs::Fs;
+use fuse::FuseNodeId;
 use kernel::Kernel;
-pub(crate) use linux::{InodeAddress, Linux, Uptime, execute_probe, open_inode};
-pub(crate) use pages::ALL;
+pub use linux::{InodeAddress, Linux, Uptime, execute_probe, open_inode};
+pub use pages::ALL;
+use parking_lot::Mutex;
 pub use timeouts::TIMEOUT_MAX;
 use unshared::Unshared;
 
@@ -69,8 +68,8 @@ enum CachePolicy {
 }
 
 /// Decides what the kernel may cache of each reply.
-pub(crate) struct Coherence {
-    pub(crate) mode: CacheMode,
+pub struct Coherence {
+    pub mode: CacheMode,
     fs: Arc<Fs>,
     policy: CachePolicy,
     kernel: OnceLock<Arc<dyn Kernel>>,
@@ -79,16 +78,16 @@ pub(crate) struct Coherence {
     opens: AtomicU64,
     /// The causes of unmappable opens that the log has named.
     explained_causes: Mutex<BTreeSet<&'static str>>,
-    pub(crate) omits_opens: bool,
+    pub omits_opens: bool,
     /// The mount has the option `rdwr=cached`.
-    pub(crate) caches_read_write: bool,
+    pub caches_read_write: bool,
     /// The mount has the option `direct_writes=parallel`.
-    pub(crate) prefers_parallel_writes: bool,
+    pub prefers_parallel_writes: bool,
 }
 
 impl Coherence {
     /// `cache` is present if this node is a cluster member.
-    pub(crate) fn new(fs: Arc<Fs>, mode: CacheMode, cache: Option<Arc<KernelCache>>) -> Self {
+    pub fn new(fs: Arc<Fs>, mode: CacheMode, cache: Option<Arc<KernelCache>>) -> Self {
         let unshared = || CachePolicy::Unshared(Unshared::new(mode));
         let policy = cache.filter(|_| mode.is_shared()).map_or_else(unshared, CachePolicy::Shared);
         Self {
@@ -114,7 +113,7 @@ impl Coherence {
     }
 
     /// Called before the first request.
-    pub(crate) fn connect(&self, kernel: Arc<dyn Kernel>) {
+    pub fn connect(&self, kernel: Arc<dyn Kernel>) {
         self.fs.check_credentials(Box::new(credentials::RequesterCredentials(self.shared().cloned())));
         if let Some(cache) = self.shared() {
             cache.table.lock().dentries.set_records_max(self.fs.inode_budget().saturating_mul(3) / 2);
@@ -125,7 +124,7 @@ impl Coherence {
     }
 
     /// Lets the kernel open files without sending OPEN, if it may cache them. Call this before any other method.
-    pub(crate) fn omit_opens(&mut self) {
+    pub fn omit_opens(&mut self) {
         self.omits_opens = self.mode == CacheMode::Cached;
         if let Some(cache) = self.shared() {
             cache.table.lock().omits_opens = self.omits_opens;
@@ -133,19 +132,19 @@ impl Coherence {
     }
 
     /// Invalidates the attributes of `node`, after a request has changed them in a way that the kernel does not expect.
-    pub(crate) fn invalidate_attributes(&self, node: FuseNodeId) {
+    pub fn invalidate_attributes(&self, node: FuseNodeId) {
         if let Some(kernel) = self.kernel.get() {
             kernel.invalidate_attributes(node);
         }
     }
 
     /// Whether descriptors with `O_DIRECT` write in parallel.
-    pub(crate) fn has_parallel_writes(&self) -> bool {
+    pub fn has_parallel_writes(&self) -> bool {
         self.shared().is_some() && self.kernel.get().is_some_and(|kernel| kernel.protocol().has_parallel_writes())
     }
 
     /// Whether the running request comes from the daemon's own probe.
-    pub(crate) fn serves_probe(&self) -> bool {
+    pub fn serves_probe(&self) -> bool {
         self.shared().is_some_and(|cache| cache.serves_probe())
     }
 }

@@ -4,13 +4,13 @@ use std::sync::atomic::Ordering;
 
 use fs_core::types::addr::InodeNo;
 use fs_core::types::attr::{Attr, Caller, OpenFlags};
+use fuse::requester::{self, AccessMode, Intent};
+use fuse::{Errno, FuseNodeId, Opened};
 
 use super::cache::CacheMode;
 use super::handles::{KIND_BITS, MAPPER, READDIR_CACHE, READER, WRITER, kind_of};
 use super::kernel_versions::MmapSupport;
 use super::{CachePolicy, Coherence};
-use crate::kernel::requester::{self, AccessMode, Intent};
-use crate::kernel::{Errno, FuseNodeId, Opened};
 
 impl Coherence {
     pub(super) fn handle(&self, kind: u64) -> u64 {
@@ -18,7 +18,7 @@ impl Coherence {
     }
 
     /// Serves OPEN. The reply waits until the kernel has the file's current size, mode and owner.
-    pub(crate) async fn open(&self, ino: InodeNo, flags: OpenFlags, caller: Caller) -> Result<Opened, Errno> {
+    pub async fn open(&self, ino: InodeNo, flags: OpenFlags, caller: Caller) -> Result<Opened, Errno> {
         if self.omits_opens {
             return Err(Errno::NOSYS);
         }
@@ -37,7 +37,7 @@ impl Coherence {
 
     /// Opens, for a CREATE, a file that a peer has created since the kernel's lookup. The reply sets the size, so no
     /// barrier is needed.
-    pub(crate) async fn open_existing(&self, found: &Attr, flags: OpenFlags, caller: Caller) -> Result<Opened, Errno> {
+    pub async fn open_existing(&self, found: &Attr, flags: OpenFlags, caller: Caller) -> Result<Opened, Errno> {
         let node = FuseNodeId(found.ino.get());
         let Some(cache) = self.shared() else { return self.open_without_barrier(found.ino, flags, caller).await };
         // The request does not refer to this inode, so the kernel may not hold it, or this daemon may not have adopted
@@ -75,7 +75,7 @@ impl Coherence {
     }
 
     /// Opens the file that CREATE or TMPFILE has just made.
-    pub(crate) async fn open_new(&self, node: FuseNodeId, flags: OpenFlags, is_temporary: bool) -> Opened {
+    pub async fn open_new(&self, node: FuseNodeId, flags: OpenFlags, is_temporary: bool) -> Opened {
         let mut opened = self.register(node);
         self.choose_caching(node, &mut opened, flags, is_temporary).await;
         opened
@@ -153,7 +153,7 @@ impl Coherence {
     }
 
     /// Serves RELEASE and RELEASEDIR.
-    pub(crate) fn close(&self, node: FuseNodeId, handle: u64) {
+    pub fn close(&self, node: FuseNodeId, handle: u64) {
         let cache = match &self.policy {
             CachePolicy::Unshared(unshared) => return unshared.close(node, handle),
             CachePolicy::Shared(cache) => cache,

@@ -9,11 +9,11 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use fs_core::glock::interrupt;
+use fuse::{Errno, FuseNodeId, requester};
 use parking_lot::Mutex;
 
 use super::cache::KernelCache;
 use super::kernel::{Action, AttributeSnapshot, ForcedLookup, MountProbe, ProbeError, Shrinker};
-use crate::kernel::{Errno, FuseNodeId, requester};
 
 pub(super) const WARN_AFTER: Duration = Duration::from_secs(10);
 

@@ -9,13 +9,13 @@ use std::time::Duration;
 use fs_core::fs::Fs;
 use fs_core::types::addr::InodeNo;
 use fs_core::types::attr::{Attr, DirEntry, FileKind};
+use fuse::{Attributes, Entry, Errno, FuseNodeId, LookupResult, requester};
 
 use super::cache::KernelCache;
 use super::dentries::{DentryKey, LookupDecision};
 use super::glock_history::Ticket;
 use super::timeouts::{CacheTime, FOREVER, SHORT, TIMEOUT_LONG};
 use super::{CachePolicy, Coherence};
-use crate::kernel::{Attributes, Entry, Errno, FuseNodeId, LookupResult, requester};
 
 impl KernelCache {
     /// Waits for a directory's barrier, or for the invalidation of a file's stale tail. Await this between reading
@@ -48,7 +48,7 @@ impl KernelCache {
 impl Coherence {
     /// The current logical time. A request takes it before it reads the filesystem, so that a later demotion denies its
     /// reply a timeout.
-    pub(crate) fn ticket(&self) -> Ticket {
+    pub fn ticket(&self) -> Ticket {
         self.shared().map_or_else(Ticket::default, |cache| cache.table.lock().clock)
     }
 
@@ -109,7 +109,7 @@ impl Coherence {
     }
 
     /// Serves FORGET.
-    pub(crate) fn forget(&self, node: FuseNodeId, count: u64) {
+    pub fn forget(&self, node: FuseNodeId, count: u64) {
         // The kernel never returns its first reference to the root.
         let Some(ino) = InodeNo::new(node.0).filter(|_| node != FuseNodeId::ROOT) else { return };
         match &self.policy {
@@ -120,7 +120,7 @@ impl Coherence {
     }
 
     /// Serves GETATTR.
-    pub(crate) async fn getattr(&self, node: FuseNodeId, ino: InodeNo) -> Result<Attributes, Errno> {
+    pub async fn getattr(&self, node: FuseNodeId, ino: InodeNo) -> Result<Attributes, Errno> {
         let Some(cache) = self.shared() else {
             return Ok(Attributes { attr: self.fs.getattr(ino).await?, valid: self.plain_timeout() });
         };
@@ -157,7 +157,7 @@ impl Coherence {
     }
 
     /// Begins a LOOKUP, and returns its ticket and start time.
-    pub(crate) async fn begin_lookup(&self) -> (Ticket, CacheTime) {
+    pub async fn begin_lookup(&self) -> (Ticket, CacheTime) {
         if let Some(cache) = self.shared() {
             cache.await_relocations().await;
         }
@@ -165,7 +165,7 @@ impl Coherence {
     }
 
     /// Builds the reply to a LOOKUP that has found an inode. It consumes the reference to the inode, even if it fails.
-    pub(crate) async fn lookup_reply(
+    pub async fn lookup_reply(
         &self,
         name: DentryKey<'_>,
         attr: Attr,
@@ -194,7 +194,7 @@ impl Coherence {
     }
 
     /// Builds the reply to a LOOKUP that has found nothing.
-    pub(crate) fn negative_reply(&self, name: DentryKey<'_>, ticket: Ticket) -> LookupResult {
+    pub fn negative_reply(&self, name: DentryKey<'_>, ticket: Ticket) -> LookupResult {
         if let Some(cache) = self.shared() {
             cache.table.lock().note_missing(requester::thread(), name, cache.now());
         }
@@ -202,7 +202,7 @@ impl Coherence {
     }
 
     /// Builds the reply for a new inode.
-    pub(crate) async fn create_reply(&self, name: DentryKey<'_>, attr: Attr, ticket: Ticket) -> Entry {
+    pub async fn create_reply(&self, name: DentryKey<'_>, attr: Attr, ticket: Ticket) -> Entry {
         let entry = self.entry(attr, ticket, SHORT);
         if let Some(cache) = self.shared() {
             cache.note_created(entry.node, &attr);
@@ -212,13 +212,13 @@ impl Coherence {
     }
 
     /// Await this for each inode of a READDIRPLUS, before the first call of [`Coherence::add_readdirplus_entry`].
-    pub(crate) async fn prepare_readdirplus_entry(&self, attr: &Attr) {
+    pub async fn prepare_readdirplus_entry(&self, attr: &Attr) {
         // This fails only if the requester was killed, which then gets no reply.
         self.await_tail(self.node_of(attr.ino)).await.ok();
     }
 
     /// Passes one entry of a READDIRPLUS to `add`, and returns its result. It consumes the reference to the inode.
-    pub(crate) fn add_readdirplus_entry(
+    pub fn add_readdirplus_entry(
         &self,
         parent: FuseNodeId,
         (name, attr): (&DirEntry, Attr),

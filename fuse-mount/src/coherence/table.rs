@@ -1,13 +1,13 @@
 //! Keeps one record for each inode of which the kernel may have cached something. A state machine without I/O.
 
 use fs_core::types::fast::{HashMap, make_room, shrink};
+use fuse::FuseNodeId;
 
 use super::attributes::{AttributeState, AttributeTimeout, CachedAttributes};
 use super::dentries::{DentryState, InodeDentries};
 use super::glock_history::{GlockHistory, Ticket};
 use super::pages::{CachedFile, PageState};
 use super::timeouts::CacheTime;
-use crate::kernel::FuseNodeId;
 
 #[derive(Debug, Default)]
 pub(super) struct CachedInode {

@@ -6,6 +6,8 @@ use std::ops::Range;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use fuse::requester::{self, AccessMode};
+use fuse::{FuseNodeId, Opened};
 use parking_lot::Mutex;
 
 use super::cache::CacheMode;
@@ -13,8 +15,6 @@ use super::handles::MAPPER;
 use super::kernel::Kernel;
 use super::pages::ALL;
 use super::timeouts::{FOREVER, SHORT};
-use crate::kernel::requester::{self, AccessMode};
-use crate::kernel::{FuseNodeId, Opened};
 use crate::takeover::Inventory;
 
 #[derive(Debug)]

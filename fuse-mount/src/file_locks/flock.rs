@@ -9,13 +9,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use dlm::{Mode, RequestFlags, ResourceName};
+use fuse::{AdvisoryLock, Errno, FuseNodeId, LockKind};
 use futures_util::future::join_all;
 use tokio::sync::Mutex as AsyncMutex;
 
 use super::node_flock::{LocalWaiter, ProvisionalHolder};
 use super::requests::ClusterLockGuard;
 use super::{FLOCK, FileLocks, LockedFile, SetLockRequest, UNLOCK_WAIT_MAX, resource};
-use crate::kernel::{AdvisoryLock, Errno, FuseNodeId, LockKind};
 
 const IN_ORDER: RequestFlags = RequestFlags { try_only: true, alternate: None };
 const OVERTAKING: RequestFlags = RequestFlags::overtaking(Mode::ProtectedRead, true);

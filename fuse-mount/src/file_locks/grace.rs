@@ -50,7 +50,7 @@ pub(super) fn admissions(epoch: &Epoch) -> u64 {
 }
 
 /// This node's part in grace periods.
-pub(crate) struct Grace {
+pub struct Grace {
     member: Member,
     clock: Arc<dyn Clock>,
     locks: SignallingLocks,
@@ -62,7 +62,7 @@ pub(crate) struct Grace {
 
 /// The data with which the next daemon verifies that a grace period has covered the whole restart.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
-pub(crate) struct Protection {
+pub struct Protection {
     /// The number of incarnations that the cluster had admitted when the grace period began. A node of an older release
     /// that joins later does not observe the grace period.
     admissions: u64,
@@ -71,21 +71,21 @@ pub(crate) struct Protection {
 }
 
 impl Protection {
-    pub(crate) const fn until(self) -> Tick {
+    pub const fn until(self) -> Tick {
         Tick(self.until)
     }
 }
 
 /// A grace period that this node has begun.
-pub(crate) struct Announcement<'a> {
+pub struct Announcement<'a> {
     _locks: Vec<SignallingGuard<'a>>,
     /// `Err`: the names of the members that do not take part.
-    pub(crate) protection: Result<Protection, Vec<String>>,
+    pub protection: Result<Protection, Vec<String>>,
 }
 
 impl Announcement<'_> {
     /// Keeps the locks until the node leaves.
-    pub(crate) fn keep(self) {
+    pub fn keep(self) {
         std::mem::forget(self);
     }
 }
@@ -139,7 +139,7 @@ impl Grace {
 
     /// Observes a grace period that began before this node joined. Drops `protected` once this node takes no file lock
     /// and deallocates nothing, or if no grace period is in force.
-    pub(crate) async fn observe_running(&self, fs: &Fs, protected: oneshot::Sender<()>) {
+    pub async fn observe_running(&self, fs: &Fs, protected: oneshot::Sender<()>) {
         let acquire_running = |try_only| self.locks.acquire(RUNNING, Mode::ConcurrentWrite, try_only);
         // A refused try-lock shows that peers hold `RUNNING`, unless a node awaits recovery: then it can have another
         // cause.
@@ -163,7 +163,7 @@ impl Grace {
     }
 
     /// Observes the grace periods of peers, until the node leaves.
-    pub(crate) async fn observe(&self, fs: &Fs) {
+    pub async fn observe(&self, fs: &Fs) {
         while self.observe_one(fs).await.is_some() {}
     }
 
@@ -219,7 +219,7 @@ impl Grace {
     ///
     /// # Errors
     /// The reason why no grace period can begin now.
-    pub(crate) async fn begin(&self) -> Result<Announcement<'_>, &'static str> {
+    pub async fn begin(&self) -> Result<Announcement<'_>, &'static str> {
         let restart_lock = async {
             let restart_lock = self.locks.acquire(RESTARTING, Mode::Exclusive, false).await?;
             self.is_suspended.subscribe().wait_for(|is_suspended| !is_suspended).await.ok().map(|_| restart_lock)
@@ -265,13 +265,13 @@ impl Grace {
 
     /// Whether no other node can have taken a file lock since the previous daemon of this mount left: the grace period
     /// has not expired, and this daemon is the only incarnation admitted since.
-    pub(crate) fn covers(&self, protection: Protection) -> bool {
+    pub fn covers(&self, protection: Protection) -> bool {
         let admissions = self.member.inspect(|node| admissions(node.membership().epoch()));
         admissions == protection.admissions + 1 && now() < protection.until()
     }
 
     /// Ends the grace period that this mount has begun.
-    pub(crate) async fn end(&self) {
+    pub async fn end(&self) {
         self.clock.timeout(CONFIRM_MAX, self.locks.acquire(END, Mode::Exclusive, false)).await;
     }
 }

@@ -3,16 +3,16 @@
 
 use std::sync::Arc;
 
+use fuse::{AdvisoryLock, FuseNodeId, LockKind};
 use serde::{Deserialize, Serialize};
 
 use super::{FileLocks, RANGES};
-use crate::kernel::{AdvisoryLock, FuseNodeId, LockKind};
 use crate::takeover::GrantedLock;
 
 /// A lock, with one of the handles through which its owner has locked the file. `node` is the FUSE node ID. The JSON
 /// belongs to the ledger's version.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
-pub(crate) struct HeldLock {
+pub struct HeldLock {
     node: u64,
     handle: u64,
     owner: u64,
@@ -24,7 +24,7 @@ pub(crate) struct HeldLock {
 }
 
 impl HeldLock {
-    pub(crate) const fn granted(self) -> GrantedLock {
+    pub const fn granted(self) -> GrantedLock {
         let Self { node, handle, owner, start, end, exclusive, pid, flock } = self;
         let kind = if exclusive { LockKind::Exclusive } else { LockKind::Shared };
         GrantedLock {
@@ -38,7 +38,7 @@ impl HeldLock {
 
 impl FileLocks {
     /// The locks of this node's processes.
-    pub(crate) fn held(&self) -> Vec<HeldLock> {
+    pub fn held(&self) -> Vec<HeldLock> {
         let files = self.table.lock().files.clone();
         let ranges = self.member.inspect(|node| {
             let Some(locks) = node.locks() else { return Vec::new() };

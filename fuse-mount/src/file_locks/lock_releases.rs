@@ -12,13 +12,13 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use dlm::{Class, GlimpseId, Input, Output, ResourceName};
+use fuse::FuseNodeId;
 use node::runtime::member::Member;
 use node::runtime::platform::Clock;
 use parking_lot::Mutex;
 use tokio::sync::{Mutex as AsyncMutex, OwnedMutexGuard, oneshot};
 
 use crate::coherence::kernel::Kernel;
-use crate::kernel::FuseNodeId;
 
 /// The first resource class that is not a GFS2 lock type.
 const BEACON: Class = Class(10);

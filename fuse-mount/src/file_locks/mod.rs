@@ -28,6 +28,8 @@ use std::time::Duration;
 use dlm::{Class, LockId, Mode, Output, RangeAnswer, Refusal, RequestFlags, ResourceName};
 use fs_core::fs::Fs;
 use fs_core::types::fast::HashMap;
+use fuse::{AdvisoryLock, Errno, FuseNodeId, Interruption, LockKind};
+use grace::Grace;
 use node::runtime::Gate;
 use node::runtime::member::Member;
 use node::runtime::platform::Clock;
@@ -36,14 +38,12 @@ use parking_lot::Mutex;
 use tokio::sync::OnceCell;
 
 use crate::coherence::kernel::Kernel;
-use crate::kernel::{AdvisoryLock, Errno, FuseNodeId, Interruption, LockKind};
-use grace::Grace;
-pub(crate) use grace::Protection;
-pub(crate) use held_locks::HeldLock;
+pub use grace::Protection;
+pub use held_locks::HeldLock;
 use lock_releases::Releases;
-pub(crate) use turns::Turn;
+pub use turns::Turn;
 use wait_limits::WaitLimits;
-pub(crate) use witness::{MembershipSnapshot, Witness};
+pub use witness::{MembershipSnapshot, Witness};
 
 /// The resource classes of flock(2) and fcntl(2) locks. The numbers are those of GFS2's lock types.
 const FLOCK: Class = Class(6);
@@ -54,7 +54,7 @@ const RANGES: Class = Class(7);
 const UNLOCK_WAIT_MAX: Duration = Duration::from_secs(1);
 
 /// All file locks that programs of this node hold or wait for.
-pub(crate) struct FileLocks {
+pub struct FileLocks {
     this: Weak<Self>,
     member: Member,
     gate: Arc<Gate>,
@@ -72,8 +72,8 @@ pub(crate) struct FileLocks {
     fs: OnceLock<Weak<Fs>>,
     /// The locks of all [`Turn`]s. `None`: the node is leaving.
     turns: Mutex<Option<BTreeSet<LockId>>>,
-    pub(crate) grace: Grace,
-    pub(crate) witness: Arc<Witness>,
+    pub grace: Grace,
+    pub witness: Arc<Witness>,
 }
 
 #[derive(Default)]
@@ -147,7 +147,7 @@ fn refusal_errno(reason: Refusal) -> Errno {
 }
 
 impl FileLocks {
-    pub(crate) fn new(member: Member, gate: Arc<Gate>, clock: Arc<dyn Clock>) -> Arc<Self> {
+    pub fn new(member: Member, gate: Arc<Gate>, clock: Arc<dyn Clock>) -> Arc<Self> {
         let releases = Releases::new(member.clone(), Arc::clone(&clock));
         let grace = Grace::new(member.clone(), Arc::clone(&clock));
         Arc::new_cyclic(|this| Self {
@@ -167,13 +167,13 @@ impl FileLocks {
         })
     }
 
-    pub(crate) fn connect(&self, kernel: Arc<dyn Kernel>, fs: &Arc<Fs>) {
+    pub fn connect(&self, kernel: Arc<dyn Kernel>, fs: &Arc<Fs>) {
         self.fs.set(Arc::downgrade(fs)).ok();
         self.releases.kernel.set(kernel).ok();
     }
 
     /// Handles an event of the lock manager. Returns true if no other part of the node needs to see it.
-    pub(crate) fn on_event(self: &Arc<Self>, event: &Output) -> bool {
+    pub fn on_event(self: &Arc<Self>, event: &Output) -> bool {
         match *event {
             Output::Show { asker: requester, glimpse, lock }
                 if self.beacons.lock().values().any(|it| it.get() == Some(&lock)) =>
@@ -221,7 +221,7 @@ impl FileLocks {
     }
 
     /// Drops all state after this node has lost its locks. Waiting requests fail.
-    pub(crate) fn end(&self) {
+    pub fn end(&self) {
         self.grace.close();
         let files = std::mem::take(&mut *self.table.lock());
         let replies = std::mem::take(&mut *self.replies.lock());
@@ -230,18 +230,18 @@ impl FileLocks {
 
     /// Whether a local program may hold or request a lock on the file. This can stay true after an unlock or an
     /// F_GETLK, until the file is closed.
-    pub(crate) fn has_lock(&self, file: FuseNodeId) -> bool {
+    pub fn has_lock(&self, file: FuseNodeId) -> bool {
         let table = self.table.lock();
         table.files.get(&file.0).is_some_and(|entry| !table.cached.contains_key(&file) || entry.has_owners())
     }
 
     /// The locks that local programs hold or wait for, and the ranges of peers on the files that this node masters.
-    pub(crate) fn list(&self) -> Vec<FileLock> {
+    pub fn list(&self) -> Vec<FileLock> {
         self.collect(true)
     }
 
     /// The locks that local programs hold or wait for.
-    pub(crate) fn list_own(&self) -> Vec<FileLock> {
+    pub fn list_own(&self) -> Vec<FileLock> {
         self.collect(false)
     }
 
@@ -282,7 +282,7 @@ impl FileLocks {
 
     /// Sets a lock on the daemon's own initiative, as when it reclaims one that a process already holds. The request
     /// has no time limit, yields to no waiting request and does not involve the kernel. The future may be dropped.
-    pub(crate) async fn set(
+    pub async fn set(
         &self,
         file: FuseNodeId,
         handle: u64,
@@ -294,7 +294,7 @@ impl FileLocks {
 
     /// Serves SETLK and SETLKW. `handle` is the open file description, `wait` is present for SETLKW, and `refresh`
     /// gives the kernel the file's size.
-    pub(crate) async fn set_for_process<F: Future<Output = Result<(), Errno>>>(
+    pub async fn set_for_process<F: Future<Output = Result<(), Errno>>>(
         &self,
         file: FuseNodeId,
         handle: u64,
@@ -353,7 +353,7 @@ impl FileLocks {
     }
 
     /// Serves GETLK: returns a conflicting lock, if there is one.
-    pub(crate) async fn get(&self, file: FuseNodeId, lock: AdvisoryLock) -> Result<Option<AdvisoryLock>, Errno> {
+    pub async fn get(&self, file: FuseNodeId, lock: AdvisoryLock) -> Result<Option<AdvisoryLock>, Errno> {
         let entry = Arc::clone(self.table.lock().files.entry(file.0).or_default());
         let limits = WaitLimits::of_process(&self.clock, file, None);
         let answer = limits.enforce(self.test_after_releases(file, &entry, lock)).await?;
@@ -378,7 +378,7 @@ impl FileLocks {
     }
 
     /// Releases all ranges of `owner` on the file, because the process has closed a descriptor of it.
-    pub(crate) async fn on_close(&self, file: FuseNodeId, owner: u64) {
+    pub async fn on_close(&self, file: FuseNodeId, owner: u64) {
         let Some(entry) = self.table.lock().files.get(&file.0).cloned() else { return };
         if self.close_ranges(file, &entry, owner) {
             self.await_range_unlocks(file, owner).await;
@@ -389,7 +389,7 @@ impl FileLocks {
     }
 
     /// Releases all locks at an unmount. The kernel does not wait for the daemon to process the last RELEASE requests.
-    pub(crate) fn release_all(&self) {
+    pub fn release_all(&self) {
         self.grace.close();
         self.release_turns();
         let beacons = std::mem::take(&mut *self.beacons.lock());
@@ -407,7 +407,7 @@ impl FileLocks {
 
     /// Releases the locks of an open file description whose last descriptor is closed. This does not depend on
     /// `FUSE_RELEASE_FLOCK_UNLOCK`, which newer kernels set only after a successful flock(2).
-    pub(crate) async fn on_release(&self, file: FuseNodeId, handle: u64) {
+    pub async fn on_release(&self, file: FuseNodeId, handle: u64) {
         let Some(entry) = self.table.lock().files.get(&file.0).cloned() else { return };
         let _releasing = self.releases.begin();
         let is_reduced = self.release_flock(file, &entry, handle);

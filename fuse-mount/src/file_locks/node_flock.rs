@@ -15,12 +15,12 @@ use std::time::Duration;
 use cluster::id::Tick;
 use dlm::{Input, LockId, Mode, RequestFlags};
 use fs_core::types::addr::InodeNo;
+use fuse::{AdvisoryLock, FuseNodeId, LockKind};
 use futures_util::StreamExt;
 use tokio::sync::Notify;
 
 use super::requests::ClusterLockGuard;
 use super::{FileLocks, LockedFile, SetLockRequest};
-use crate::kernel::{AdvisoryLock, FuseNodeId, LockKind};
 
 /// With more files than this, the node releases its cached locks.
 const CACHED_MAX: usize = 1024;
@@ -254,7 +254,7 @@ impl FileLocks {
         futures_util::stream::iter(cached).for_each_concurrent(CACHED_MAX, release).await;
     }
 
-    pub(crate) fn release_cached_later(&self) {
+    pub fn release_cached_later(&self) {
         if let Some(this) = self.this.upgrade() {
             self.clock.spawn(async move { this.release_cached().await });
         }

@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use fuse::{Errno, FuseNodeId, LockKind};
 use parking_lot::Mutex;
 
 use super::{FileLocks, LockedFile, SetLockRequest};
-use crate::kernel::{Errno, FuseNodeId, LockKind};
 
 /// While more requests than this use a file, its grants are acknowledged in batches.
 const PACING_THRESHOLD: usize = 256;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::kernel::LockKind;
+use fuse::LockKind;
 
 /// The first byte, the last byte and how they are locked.
 pub(super) type RangePart = (u64, u64, LockKind);

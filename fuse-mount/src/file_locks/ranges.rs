@@ -9,10 +9,10 @@ use std::collections::BTreeMap;
 use std::future::pending;
 
 use dlm::{ByteRange, Input, RangeAnswer, RangeFlags, RangeInput, Refusal};
+use fuse::{AdvisoryLock, Errno, FuseNodeId, LockKind};
 
 use super::range_set::RangeSet;
 use super::{FileLocks, LockedFile, RANGES, SetLockRequest, UNLOCK_WAIT_MAX, refusal_errno, resource};
-use crate::kernel::{AdvisoryLock, Errno, FuseNodeId, LockKind};
 
 /// How many nodes one refused request for a range asks to finish their releases.
 const HOLDERS_MAX: usize = 16;

@@ -6,10 +6,10 @@ use dlm::{
     ByteRange, Input, LockId, Mode, Output, RangeAnswer, RangeFlags, RangeId, RangeInput, Refusal, RequestFlags,
     ResourceName,
 };
+use fuse::{AdvisoryLock, Errno, FuseNodeId, LockKind};
 use tokio::sync::{OnceCell, oneshot};
 
 use super::{FLOCK, FileLocks, RANGES, refusal_errno, resource};
-use crate::kernel::{AdvisoryLock, Errno, FuseNodeId, LockKind};
 
 /// The requests that have no reply yet.
 #[derive(Default)]

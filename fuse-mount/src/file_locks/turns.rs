@@ -1,16 +1,16 @@
-//! The cluster locks behind [flock(2) on directories](crate::daemon::directory_flocks), which are only ever tried.
+//! The cluster locks behind [flock(2) on directories](daemon::server::directory_flocks), which are only ever tried.
 
 use std::sync::Arc;
 
 use dlm::{Class, Input, LockId, Mode, RequestFlags, ResourceName};
+use fuse::{AdvisoryLock, FuseNodeId, LockKind};
 
 use super::FileLocks;
-use crate::kernel::{AdvisoryLock, FuseNodeId, LockKind};
 
 const TURN: Class = Class(12);
 
 /// The right to let local programs lock a directory in one mode. Dropping it releases it.
-pub(crate) struct Turn {
+pub struct Turn {
     locks: Arc<FileLocks>,
     lock: LockId,
     is_exclusive: bool,
@@ -19,16 +19,16 @@ pub(crate) struct Turn {
 impl Turn {
     /// The lock by which the [witness](super::Witness) knows a turn. The kernel sends no byte range of a directory, so
     /// it conflicts only with other turns.
-    pub(crate) const fn as_use(is_exclusive: bool) -> AdvisoryLock {
+    pub const fn as_use(is_exclusive: bool) -> AdvisoryLock {
         let kind = if is_exclusive { LockKind::Exclusive } else { LockKind::Shared };
         AdvisoryLock { owner: 0, start: 0, end: u64::MAX, kind, pid: 0, flock: false }
     }
 
-    pub(crate) const fn is_exclusive(&self) -> bool {
+    pub const fn is_exclusive(&self) -> bool {
         self.is_exclusive
     }
 
-    pub(crate) fn share(&mut self) {
+    pub fn share(&mut self) {
         if std::mem::take(&mut self.is_exclusive) && self.locks.turns.lock().is_some() {
             let (lock, mode, manner) = (self.lock, Mode::ProtectedRead, RequestFlags::default());
             self.locks.member.lock(Input::Convert { lock, mode, manner, value: None }).ok();
@@ -47,12 +47,7 @@ impl Drop for Turn {
 
 impl FileLocks {
     /// Takes a directory's turn unless a peer has a conflicting one. Waits while a peer restarts. May be dropped.
-    pub(crate) async fn try_turn(
-        self: &Arc<Self>,
-        node: FuseNodeId,
-        generation: u64,
-        is_exclusive: bool,
-    ) -> Option<Turn> {
+    pub async fn try_turn(self: &Arc<Self>, node: FuseNodeId, generation: u64, is_exclusive: bool) -> Option<Turn> {
         let _permit = self.grace.permit().await;
         self.turns.lock().as_ref()?;
         let name = ResourceName { class: TURN, number: node.0, generation };

@@ -7,11 +7,10 @@ use std::time::{Duration, Instant};
 
 use cluster::id::Tick;
 use fs_core::glock::interrupt::{self, Interrupt, interruptible};
+use fuse::{Errno, FuseNodeId, Interruption};
 use node::runtime::platform::Clock;
 use parking_lot::Mutex;
 use tokio::sync::watch;
-
-use crate::kernel::{Errno, FuseNodeId, Interruption};
 
 /// A non-blocking request fails after this time. It outlasts the automatic recovery of a failed node with the default
 /// timeouts.

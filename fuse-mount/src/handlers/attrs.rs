@@ -2,9 +2,9 @@
 
 use fs_core::error::FsError;
 use fs_core::types::attr::{Attr, SetAttr};
+use fuse::{Attributes, Errno, FuseNodeId, Process};
 
 use super::{Handlers, to_errno};
-use crate::kernel::{Attributes, Errno, FuseNodeId, Process};
 
 #[allow(clippy::missing_errors_doc)] // Each returns the errno of the failed operation.
 impl Handlers {

@@ -2,10 +2,10 @@
 
 use fs_core::fs::ReadData;
 use fs_core::types::attr::{Caller, OpenFlags, SeekTarget, WriteFlags};
+use fuse::{Errno, FuseNodeId, Opened, Process, Reader};
 
 use super::{Handlers, to_errno};
 use crate::coherence::ALL;
-use crate::kernel::{Errno, FuseNodeId, Opened, Process, Reader};
 
 #[allow(clippy::missing_errors_doc)] // Each returns the errno of the failed operation.
 impl Handlers {

@@ -1,14 +1,14 @@
-//! Serves the ioctl of [`crate::quota::directory`]. A process that can open a directory may read its quota; the other
+//! Serves the ioctl of [`fuse::quota::directory`]. A process that can open a directory may read its quota; the other
 //! operations need `CAP_SYS_ADMIN`.
 
 use fs_core::error::FsError;
 use fs_core::quota::SetQuota;
 use fs_core::types::addr::InodeNo;
+use fuse::quota::directory::{DirectoryQuota, GET, NEXT, QuotaIoctl, SET, UNCHANGED};
+use fuse::{Errno, IoctlCaller};
 use zerocopy::{FromBytes, FromZeros, IntoBytes};
 
 use super::{Handlers, to_errno};
-use crate::kernel::{Errno, IoctlCaller};
-use crate::quota::directory::{DirectoryQuota, GET, NEXT, QuotaIoctl, SET, UNCHANGED};
 
 impl Handlers {
     pub(super) async fn directory_quota_ioctl(

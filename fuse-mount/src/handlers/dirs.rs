@@ -2,9 +2,9 @@
 
 use fs_core::error::FsError;
 use fs_core::types::attr::{Attr, DirEntry};
+use fuse::{Entry, Errno, FuseNodeId, requester};
 
 use super::{Handlers, to_errno};
-use crate::kernel::{Entry, Errno, FuseNodeId, requester};
 
 #[allow(clippy::missing_errors_doc)] // Each returns the errno of the failed operation.
 impl Handlers {

@@ -4,9 +4,9 @@ use fs_core::error::FsError;
 use fs_core::fs::OpFuture;
 use fs_core::ops::rename::EntryLocation;
 use fs_core::types::attr::{Attr, Caller, FileKind, OpenFlags, RenameMode};
+use fuse::{Entry, Errno, FuseNodeId, LookupResult, NO_NAME, Opened};
 
 use super::{Handlers, to_errno};
-use crate::kernel::{Entry, Errno, FuseNodeId, LookupResult, NO_NAME, Opened};
 
 /// The type bits of a regular file, and all type bits.
 const S_IFREG: u32 = 0o100_000;

@@ -1,7 +1,8 @@
 //! Handles ioctls: inode flags, the label, trimming, quotas and shutdown.
 
+use fuse::{Errno, FuseNodeId, Interruption, Ioctl, IoctlCaller, IoctlReply, Trim};
+
 use super::{Handlers, to_errno};
-use crate::kernel::{Errno, FuseNodeId, Interruption, Ioctl, IoctlCaller, IoctlReply, Trim};
 
 #[allow(clippy::missing_errors_doc)] // Each returns the errno of the failed operation.
 impl Handlers {
@@ -24,7 +25,7 @@ impl Handlers {
                 self.coherence.invalidate_attributes(node);
                 set.map(|()| IoctlReply::Done)
             }
-            Ioctl::Quota { command: crate::quota::directory::COMMAND, record } => {
+            Ioctl::Quota { command: fuse::quota::directory::COMMAND, record } => {
                 return Box::pin(self.directory_quota_ioctl(ino, &record, requester)).await.map(IoctlReply::Quota);
             }
             Ioctl::Quota { command, record } => {

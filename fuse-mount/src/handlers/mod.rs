@@ -8,14 +8,14 @@ use std::sync::{Arc, OnceLock};
 use fs_core::error::FsError;
 use fs_core::fs::Fs;
 use fs_core::types::addr::InodeNo;
+use fuse::{Errno, FuseNodeId};
+use mounts::mountinfo::FsId;
 use node::runtime::ClusterNode;
 
 use crate::coherence::kernel::Kernel;
 use crate::coherence::{CacheMode, Coherence};
 use crate::file_locks::FileLocks;
 use crate::frontend::FuseFrontend;
-use crate::kernel::{Errno, FuseNodeId};
-use crate::system::mountinfo::FsId;
 
 mod attrs;
 mod data;
@@ -30,12 +30,12 @@ mod statfs;
 mod takeover;
 mod xattrs;
 
-pub(crate) use takeover::IsSuperseded;
+pub use takeover::IsSuperseded;
 
 /// All handlers of one mounted volume.
 pub struct Handlers {
     fs: Arc<Fs>,
-    pub(crate) coherence: Coherence,
+    pub coherence: Coherence,
     /// Set when the mount has appeared.
     mount: Arc<OnceLock<FsId>>,
     /// Whether a peer has failed or is stalled.
@@ -56,7 +56,7 @@ impl Handlers {
     }
 
     /// Handlers for a mount. `sharing` is present if the node is a cluster member.
-    pub(crate) fn of_mount(
+    pub fn of_mount(
         fs: Arc<Fs>,
         mode: CacheMode,
         sharing: Option<(&ClusterNode, &FuseFrontend)>,
@@ -79,7 +79,7 @@ impl Handlers {
     }
 
     /// Leaves file locks to the kernel. A mount that `is_read_only` from its start then needs no OPEN.
-    pub(crate) fn use_local_locks(&mut self, is_read_only: bool) {
+    pub fn use_local_locks(&mut self, is_read_only: bool) {
         self.file_locks = None;
         if is_read_only {
             self.coherence.omit_opens();
@@ -87,7 +87,7 @@ impl Handlers {
     }
 
     /// Called before the first request.
-    pub(crate) fn connect(&self, kernel: Arc<dyn Kernel>) {
+    pub fn connect(&self, kernel: Arc<dyn Kernel>) {
         if let Some(locks) = &self.file_locks {
             locks.connect(Arc::clone(&kernel), &self.fs);
         }
@@ -95,17 +95,17 @@ impl Handlers {
     }
 
     /// Records the device number that the kernel has given the mount.
-    pub(crate) fn set_fs_id(&self, fs: FsId) {
+    pub fn set_fs_id(&self, fs: FsId) {
         self.mount.set(fs).ok();
     }
 
     /// Starts to use the connection's ledger. A `single` mount lists the kernel's inodes in it.
-    pub(crate) fn record_in(&self, ledger: &Arc<crate::takeover::Ledger>) {
+    pub fn record_in(&self, ledger: &Arc<crate::takeover::Ledger>) {
         self.coherence.record_in(ledger);
     }
 
     /// Refuses BMAP, and so swapon(2), which would write to the superblock's device directly.
-    pub(crate) fn refuse_bmap(&self) {
+    pub fn refuse_bmap(&self) {
         self.refuses_bmap.store(true, Ordering::Relaxed);
     }
 

@@ -1,12 +1,12 @@
-//! Serves the user and group quota ioctls of [`crate::quota`]. A process with `CAP_SYS_ADMIN` may use all of them;
+//! Serves the user and group quota ioctls of [`fuse::quota`]. A process with `CAP_SYS_ADMIN` may use all of them;
 //! other processes may read only the quotas of their own user and groups.
 
 use fs_core::quota::{Quota, QuotaId, QuotaKind, QuotaMode, SetQuota};
+use fuse::quota::{Record, command, kind, mode, set};
+use fuse::{Errno, IoctlCaller};
 use zerocopy::{FromBytes, IntoBytes};
 
 use super::{Handlers, to_errno};
-use crate::kernel::{Errno, IoctlCaller};
-use crate::quota::{Record, command, kind, mode, set};
 
 /// Requires `CAP_SYS_ADMIN`, as quotactl(2) does.
 fn require_admin(requester: IoctlCaller) -> Result<(), Errno> {
@@ -44,7 +44,7 @@ fn parse_change(record: &Record) -> Result<SetQuota, Errno> {
 
 #[allow(clippy::missing_errors_doc)] // Each returns the errno of the failed operation.
 impl Handlers {
-    /// Runs a command of [`crate::quota::command`], which any directory or file of the volume accepts.
+    /// Runs a command of [`fuse::quota::command`], which any directory or file of the volume accepts.
     pub(super) async fn quota_ioctl(
         &self,
         command: u32,

@@ -8,13 +8,13 @@ use fs_core::quota;
 use fs_core::types::attr::{
     Allocation, Caller, DirEntry, OpenFlags, RenameMode, SeekTarget, SetAttr, SetXattr, WriteFlags,
 };
-
-use super::{Handlers, to_errno};
-use crate::coherence::{CacheMode, Linux};
-use crate::kernel::{
+use fuse::{
     AdvisoryLock, Attributes, Entry, Errno, FuseNodeId, Interruption, Ioctl, IoctlCaller, IoctlReply, LookupResult,
     Notifier, Opened, Process, Reader, Service, StatfsReply,
 };
+
+use super::{Handlers, to_errno};
+use crate::coherence::{CacheMode, Linux};
 
 impl Service for Handlers {
     type Data = ReadData;

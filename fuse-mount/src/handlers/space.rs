@@ -2,9 +2,9 @@
 
 use fs_core::ops::copy::FilePosition;
 use fs_core::types::attr::{Allocation, Caller};
+use fuse::{Errno, FuseNodeId, Interruption};
 
 use super::{Handlers, to_errno};
-use crate::kernel::{Errno, FuseNodeId, Interruption};
 
 /// Limits one copy on a shared mount. The kernel accepts no new size while a copy extends a file, so stat(2) of that
 /// file waits for the end of the call.

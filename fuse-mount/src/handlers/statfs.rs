@@ -4,10 +4,10 @@ use std::sync::Arc;
 
 use fs_core::fs::Fs;
 use fs_core::types::addr::InodeNo;
+use fuse::{Errno, StatfsReply};
 
 use super::{Handlers, to_errno};
 use crate::bounded;
-use crate::kernel::{Errno, StatfsReply};
 
 impl Handlers {
     /// STATFS. If current figures take too long, it returns the last known ones.

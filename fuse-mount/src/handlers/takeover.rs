@@ -11,16 +11,16 @@ use cluster::id::Tick;
 use fs_core::glock::service::Name;
 use fs_core::ops::handle::Orphan;
 use fs_core::types::addr::InodeNo;
+use fuse::{Errno, FuseNodeId};
 use futures_util::future::BoxFuture;
 use node::linux::clock::now;
 use parking_lot::Mutex;
 
 use super::Handlers;
-use crate::kernel::{Errno, FuseNodeId};
 use crate::takeover::{InheritedInode, Ledger, TrackedService, UnsyncedState};
 
 /// Whether the daemon fails all operations, and another one will replace it.
-pub(crate) type IsSuperseded = Box<dyn Fn() -> bool + Send + Sync>;
+pub type IsSuperseded = Box<dyn Fn() -> bool + Send + Sync>;
 
 struct TrackedHandlers {
     handlers: Arc<Handlers>,
@@ -33,7 +33,7 @@ impl Handlers {
     /// Prepares for a connection with a ledger. Until `orphans_until`, no peer can have begun to deallocate an unlinked
     /// file that is open on this node; later it could be partly freed. Each inode in `pinned` has an extra reference
     /// until its adoption.
-    pub(crate) fn tracked_service(
+    pub fn tracked_service(
         self: &Arc<Self>,
         ledger: &Arc<Ledger>,
         is_superseded: IsSuperseded,

@@ -4,11 +4,11 @@ use std::sync::LazyLock;
 
 use fs_core::error::FsError;
 use fs_core::types::attr::{Caller, SetXattr};
+use fuse::{Errno, FuseNodeId, Process};
 use service::catalog::ATTRIBUTE;
 use support::proc;
 
 use super::{Handlers, to_errno};
-use crate::kernel::{Errno, FuseNodeId, Process};
 
 /// The common prefix of the names of the access ACL and the default ACL.
 const ACL_PREFIX: &[u8] = b"system.posix_acl_";

@@ -8,7 +8,7 @@
 //! 4. After the loss of a file lock, every program of the node is refused until the lock's holder has closed the file.
 //! 5. `lunfs clear` ends the refusal.
 
-pub(crate) mod processes;
+pub mod processes;
 
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::sync::Arc;
@@ -16,7 +16,6 @@ use std::time::Duration;
 
 use fs_core::types::fast::HashMap;
 use parking_lot::Mutex;
-
 use processes::{ProcessInfo, ProcessTable};
 
 /// Init adopts orphans and starts all services, so it belongs to none of its children's programs.
@@ -29,7 +28,7 @@ const THREADS_VALID: Duration = Duration::from_secs(1);
 /// Identifies a program. A process tree has one ID for each of its processes and sessions, so the program outlives any
 /// one of them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(crate) enum ProgramId {
+pub enum ProgramId {
     /// A process, or the session with that ID.
     Process(u32),
     Group(u64),
@@ -37,45 +36,45 @@ pub(crate) enum ProgramId {
 
 impl ProgramId {
     /// The placeholder for all kernel threads. No real PID is that high.
-    pub(crate) const KERNEL: Self = Self::Process((1 << 22) + 1);
+    pub const KERNEL: Self = Self::Process((1 << 22) + 1);
     /// The placeholder for the processes that `/proc` does not show.
-    pub(crate) const INVISIBLE: Self = Self::Process((1 << 22) + 2);
+    pub const INVISIBLE: Self = Self::Process((1 << 22) + 2);
     /// The placeholder for every program of the node.
-    pub(crate) const ALL: Self = Self::Process((1 << 22) + 3);
+    pub const ALL: Self = Self::Process((1 << 22) + 3);
 
-    pub(crate) const fn is_placeholder(self) -> bool {
+    pub const fn is_placeholder(self) -> bool {
         matches!(self, Self::KERNEL | Self::INVISIBLE | Self::ALL)
     }
 }
 
 /// The process that has made a change, and its program. The default value means no process.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Author {
-    pub(crate) pid: u32,
+pub struct Author {
+    pub pid: u32,
     /// A hash of the process's name, which the workers of a server share.
-    pub(crate) command: u64,
+    pub command: u64,
     /// The PIDs of the process and of its ancestors.
-    pub(crate) ancestry: Arc<[u32]>,
-    pub(crate) program: Arc<[ProgramId]>,
+    pub ancestry: Arc<[u32]>,
+    pub program: Arc<[ProgramId]>,
     /// The daemon has started the process, which ends with the daemon.
-    pub(crate) is_service: bool,
+    pub is_service: bool,
 }
 
 impl Author {
-    pub(crate) fn is_placeholder(&self) -> bool {
+    pub fn is_placeholder(&self) -> bool {
         self.program.iter().any(|id| id.is_placeholder())
     }
 }
 
 /// A process and its ancestors, up to but excluding init or this daemon.
-pub(crate) struct Ancestry {
-    pub(crate) processes: Vec<ProcessInfo>,
+pub struct Ancestry {
+    pub processes: Vec<ProcessInfo>,
     /// The process is this daemon or descends from it.
     is_service: bool,
 }
 
 impl Ancestry {
-    pub(crate) fn of(thread: u32, process_info: impl Fn(u32) -> Option<ProcessInfo>) -> Self {
+    pub fn of(thread: u32, process_info: impl Fn(u32) -> Option<ProcessInfo>) -> Self {
         // The control groups of init and of this daemon never become empty, so they identify no program.
         let shared_groups = [INIT, std::process::id()].map(|pid| process_info(pid).and_then(|it| it.group));
         let mut processes = Vec::new();
@@ -93,7 +92,7 @@ impl Ancestry {
     }
 
     /// The IDs of the process's own program.
-    pub(crate) fn program(&self) -> Vec<ProgramId> {
+    pub fn program(&self) -> Vec<ProgramId> {
         let mut ids = match self.processes.first() {
             None => vec![ProgramId::INVISIBLE],
             Some(first) if first.group.is_some() => ids_of(first).to_vec(),
@@ -106,7 +105,7 @@ impl Ancestry {
 
     /// Whether the process or one of its ancestors has an ID that satisfies `predicate`. Always false for the daemon's
     /// own descendants.
-    pub(crate) fn has(&self, predicate: impl Fn(&ProgramId) -> bool) -> bool {
+    pub fn has(&self, predicate: impl Fn(&ProgramId) -> bool) -> bool {
         !self.is_service && self.processes.iter().flat_map(ids_of).any(|id| predicate(&id))
     }
 }
@@ -123,10 +122,10 @@ fn ids_of(process: &ProcessInfo) -> [ProgramId; 2] {
 
 /// A cache of facts about threads, each kept for at most [`THREADS_VALID`].
 #[derive(Debug, Default)]
-pub(crate) struct ThreadCache<T>(Mutex<(Duration, HashMap<u32, T>)>);
+pub struct ThreadCache<T>(Mutex<(Duration, HashMap<u32, T>)>);
 
 impl<T: Clone> ThreadCache<T> {
-    pub(crate) fn get(&self, thread: u32, now: Duration) -> Option<T> {
+    pub fn get(&self, thread: u32, now: Duration) -> Option<T> {
         let (since, known) = &mut *self.0.lock();
         if now > *since + THREADS_VALID {
             *since = now;
@@ -135,7 +134,7 @@ impl<T: Clone> ThreadCache<T> {
         known.get(&thread).cloned()
     }
 
-    pub(crate) fn insert(&self, thread: u32, fact: T) {
+    pub fn insert(&self, thread: u32, fact: T) {
         self.0.lock().1.insert(thread, fact);
     }
 
@@ -150,13 +149,13 @@ impl<T: Clone> ThreadCache<T> {
 
 /// Identifies the authors of requests.
 #[derive(Debug, Default)]
-pub(crate) struct Authors {
+pub struct Authors {
     authors: ThreadCache<Author>,
     processes: ThreadCache<Option<ProcessInfo>>,
 }
 
 impl Authors {
-    pub(crate) fn of(&self, processes: &dyn ProcessTable, thread: u32, now: Duration) -> Author {
+    pub fn of(&self, processes: &dyn ProcessTable, thread: u32, now: Duration) -> Author {
         self.authors.get_or(thread, now, || {
             if thread != 0 && processes.is_own(thread) {
                 return Author::default();

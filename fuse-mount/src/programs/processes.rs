@@ -54,7 +54,7 @@ pub trait ProcessTable: std::fmt::Debug + Send + Sync {
 }
 
 #[derive(Debug)]
-pub(crate) struct Proc(pub(crate) tokio::runtime::Handle);
+pub struct Proc(pub tokio::runtime::Handle);
 
 impl ProcessTable for Proc {
     fn all(&self) -> Vec<u32> {
@@ -98,7 +98,7 @@ impl ProcessTable for Proc {
     }
 
     fn is_own(&self, thread: u32) -> bool {
-        crate::proxy::is_own(thread)
+        fuse::proxy::is_own(thread)
     }
 
     fn spawn(&self, work: Box<dyn FnOnce() + Send>) {

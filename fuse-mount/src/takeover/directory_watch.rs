@@ -1,21 +1,20 @@
-//! Defines the interface through which the tracker serves [flock(2) on directories](crate::daemon::directory_flocks).
+//! Defines the interface through which the tracker serves [flock(2) on directories](daemon::server::directory_flocks).
 
+use fuse::FuseNodeId;
 use futures_util::future::BoxFuture;
 use serde::{Deserialize, Serialize};
 
-use crate::kernel::FuseNodeId;
-
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct OpenDirectory {
+pub struct OpenDirectory {
     /// The kernel's node ID, which may be an alias.
-    pub(crate) id: FuseNodeId,
-    pub(crate) node: FuseNodeId,
-    pub(crate) generation: u64,
+    pub id: FuseNodeId,
+    pub node: FuseNodeId,
+    pub generation: u64,
 }
 
 /// What the flags of an OPENDIR suggest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum OpenStyle {
+pub enum OpenStyle {
     /// Without `O_DIRECTORY`, as by flock(1), Go's `os.Open` and Rust's `File::open`.
     Plain,
     /// With it, as by opendir(3).
@@ -26,9 +25,9 @@ pub(crate) enum OpenStyle {
 
 impl OpenStyle {
     /// No other program opens a directory like this.
-    pub(crate) const KEEPER_FLAGS: u32 = (libc::O_DIRECTORY | libc::O_APPEND | libc::O_DSYNC).cast_unsigned();
+    pub const KEEPER_FLAGS: u32 = (libc::O_DIRECTORY | libc::O_APPEND | libc::O_DSYNC).cast_unsigned();
 
-    pub(crate) const fn of(flags: u32) -> Self {
+    pub const fn of(flags: u32) -> Self {
         if flags & Self::KEEPER_FLAGS == Self::KEEPER_FLAGS {
             Self::Keeper
         } else if flags.cast_signed() & libc::O_DIRECTORY == 0 {
@@ -41,25 +40,25 @@ impl OpenStyle {
 
 /// A description that an earlier daemon has opened.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct InheritedDirectory {
-    pub(crate) directory: OpenDirectory,
-    pub(crate) handle: u64,
-    pub(crate) style: OpenStyle,
+pub struct InheritedDirectory {
+    pub directory: OpenDirectory,
+    pub handle: u64,
+    pub style: OpenStyle,
 }
 
 /// A peer's request for the turn of a directory.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
-pub(crate) struct TurnRequest {
-    pub(crate) node: u64,
-    pub(crate) generation: u64,
+pub struct TurnRequest {
+    pub node: u64,
+    pub generation: u64,
     /// When the peer would ask again after a refusal.
-    pub(crate) retry_ms: u16,
+    pub retry_ms: u16,
 }
 
 /// Of the answers of several peers, the greatest decides.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(crate) enum TurnAnswer {
+pub enum TurnAnswer {
     NotHeld,
     Released,
     /// Ask again.
@@ -69,7 +68,7 @@ pub(crate) enum TurnAnswer {
     Exclusive,
 }
 
-pub(crate) trait DirectoryWatch: Send + Sync {
+pub trait DirectoryWatch: Send + Sync {
     /// Counts the description of an OPENDIR, and returns its *ticket*.
     fn begin_open(&self, directory: OpenDirectory, style: OpenStyle, thread: u32) -> u64;
 

@@ -10,24 +10,22 @@
 //! of an open file description. To *revoke* a handle here means to make every later use of it fail; that is unrelated
 //! to journal revokes.
 //!
-//! The transport calls this layer only as a [`crate::kernel::native::intercept::Interceptor`], and this layer calls the
+//! The transport calls this layer only as a [`fuse::native::intercept::Interceptor`], and this layer calls the
 //! filesystem only as a [`TrackedService`].
 
 mod directory_watch;
 mod ledger;
 mod service;
 mod standby;
-pub(crate) mod stepped;
+pub mod stepped;
 mod suspects;
 mod tracker;
 
-pub(crate) use directory_watch::{
-    DirectoryWatch, InheritedDirectory, OpenDirectory, OpenStyle, TurnAnswer, TurnRequest,
-};
-pub(crate) use ledger::{DentryStore, HeaderField, Ledger, StoredDentry};
-pub(crate) use service::{
+pub use directory_watch::{DirectoryWatch, InheritedDirectory, OpenDirectory, OpenStyle, TurnAnswer, TurnRequest};
+pub use ledger::{DentryStore, HeaderField, Ledger, StoredDentry};
+pub use service::{
     DIRECTORY_LOCK, GrantedLock, InheritedInode, PeerLosses, Rewrite, SurvivorLocks, SyncCheck, TrackedService,
     TrackerHost, UnsyncedState,
 };
-pub(crate) use standby::ConnectionStandby;
-pub(crate) use tracker::{Inventory, Tracker, listed_inodes, unsettled_loss};
+pub use standby::ConnectionStandby;
+pub use tracker::{Inventory, Tracker, listed_inodes, unsettled_loss};

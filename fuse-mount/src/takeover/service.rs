@@ -4,65 +4,65 @@
 use std::ops::Range;
 use std::sync::Arc;
 
+use fuse::{AdvisoryLock, Errno, FuseNodeId};
 use futures_util::future::BoxFuture;
 use node::runtime::platform::Clock;
 use serde::{Deserialize, Serialize};
 
-use crate::kernel::{AdvisoryLock, Errno, FuseNodeId};
 use crate::programs::processes::ProcessTable;
 
 /// The clock and the processes of the host, real or simulated.
 #[derive(Debug, Clone)]
-pub(crate) struct TrackerHost {
-    pub(crate) clock: Arc<dyn Clock>,
-    pub(crate) processes: Arc<dyn ProcessTable>,
+pub struct TrackerHost {
+    pub clock: Arc<dyn Clock>,
+    pub processes: Arc<dyn ProcessTable>,
 }
 
 /// A file lock that an earlier daemon has granted.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct GrantedLock {
-    pub(crate) node: FuseNodeId,
-    pub(crate) handle: u64,
-    pub(crate) lock: AdvisoryLock,
+pub struct GrantedLock {
+    pub node: FuseNodeId,
+    pub handle: u64,
+    pub lock: AdvisoryLock,
     /// `None`: the file may be gone, or its creation may not be on the disk.
-    pub(crate) generation: Option<u64>,
+    pub generation: Option<u64>,
 }
 
-/// The handle of all [directory locks](crate::daemon::directory_locks). No open file has it.
-pub(crate) const DIRECTORY_LOCK: u64 = u64::MAX;
+/// The handle of all [directory locks](daemon::server::directory_locks). No open file has it.
+pub const DIRECTORY_LOCK: u64 = u64::MAX;
 
 /// An inode that an earlier daemon gave to the kernel.
 #[derive(Debug)]
-pub(crate) struct InheritedInode {
-    pub(crate) node: FuseNodeId,
-    pub(crate) generation: u64,
+pub struct InheritedInode {
+    pub node: FuseNodeId,
+    pub generation: u64,
     /// The handles that earlier daemons have opened.
-    pub(crate) handles: Vec<u64>,
+    pub handles: Vec<u64>,
     /// The inode has such a handle, or one from a CREATE of this daemon, or the mount omits OPEN.
-    pub(crate) is_open: bool,
+    pub is_open: bool,
     /// It was created by TMPFILE, and has never had a name.
-    pub(crate) is_linkable: bool,
+    pub is_linkable: bool,
     /// A guardian has failed a write whose data is in the page cache.
-    pub(crate) has_failed_write: bool,
+    pub has_failed_write: bool,
 }
 
 /// The changes of an inode that a crash would lose, and the progress of the journal.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct UnsyncedState {
+pub struct UnsyncedState {
     /// The last transaction with such a change; 0 if there is none.
-    pub(crate) transaction: u64,
+    pub transaction: u64,
     /// The same, for changes of more than timestamps.
-    pub(crate) content: u64,
-    pub(crate) has_data: bool,
+    pub content: u64,
+    pub has_data: bool,
     /// The last transaction that is on the disk.
-    pub(crate) durable: u64,
+    pub durable: u64,
     /// The syncs of the whole node are numbered: the last one that has begun, and the last one that has succeeded.
-    pub(crate) syncs_begun: u64,
-    pub(crate) syncs_done: u64,
+    pub syncs_begun: u64,
+    pub syncs_done: u64,
 }
 
 /// The lock manager, as the survivor of a failed peer needs it.
-pub(crate) trait SurvivorLocks: Send + Sync {
+pub trait SurvivorLocks: Send + Sync {
     /// The epoch after which no node has failed with the inode's glock in exclusive mode, if that is known.
     fn intact_since(&self, node: FuseNodeId) -> BoxFuture<'static, Option<u64>>;
 
@@ -73,7 +73,7 @@ pub(crate) trait SurvivorLocks: Send + Sync {
 /// The content that a sync covers. Its JSON is sent to peers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(crate) enum SyncCheck {
+pub enum SyncCheck {
     Volume,
     /// The fsync of a program that changes the file, and may have recovered it.
     Writer {
@@ -93,7 +93,7 @@ pub(crate) enum SyncCheck {
 /// A change that would have replaced a lost one. Its JSON is sent to peers.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(crate) enum Rewrite {
+pub enum Rewrite {
     /// A truncation to 0.
     File {
         node: u64,
@@ -111,7 +111,7 @@ pub(crate) enum Rewrite {
 }
 
 /// The changes that other nodes have lost.
-pub(crate) trait PeerLosses: Send + Sync {
+pub trait PeerLosses: Send + Sync {
     /// Whether a peer has lost content that `check` covers, or may have.
     fn fail(&self, check: SyncCheck) -> BoxFuture<'_, bool>;
 
@@ -120,7 +120,7 @@ pub(crate) trait PeerLosses: Send + Sync {
 }
 
 /// The filesystem behind a connection that has a ledger.
-pub(crate) trait TrackedService: Send + Sync {
+pub trait TrackedService: Send + Sync {
     /// *Adopts* an inherited inode: verifies it, takes one reference to it and registers its handles. Called before the
     /// first request that uses the inode. Fails with ESTALE if the file is gone.
     fn adopt(&self, inode: InheritedInode) -> BoxFuture<'_, Result<(), Errno>>;

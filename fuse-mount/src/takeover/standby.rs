@@ -13,16 +13,16 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
+use fuse::caller::{Manager, is_lunfs, is_mount_command};
+use fuse::native::abi::UNIQUE_INTERRUPT;
+use fuse::native::{Buffer, FuseChannel, Notifier, Opcode, Received, StoppableThreads};
+use fuse::signals::{is_exiting, is_killed};
+use fuse::{Errno, FuseNodeId};
 use parking_lot::Mutex;
 
 use super::ledger::{HeaderField, Ledger, RequestSlot, state};
 use super::suspects;
 use super::tracker::{has_unsynced, listed_inodes, mark_unwritten};
-use crate::caller::{Manager, is_lunfs, is_mount_command};
-use crate::kernel::native::abi::UNIQUE_INTERRUPT;
-use crate::kernel::native::{Buffer, FuseChannel, Notifier, Opcode, Received, StoppableThreads};
-use crate::kernel::signals::{is_exiting, is_killed};
-use crate::kernel::{Errno, FuseNodeId};
 
 /// Larger than any request.
 const BUFFER_BYTES: u32 = 1 << 20;
@@ -43,8 +43,8 @@ const RESTART_MAX: Duration = Duration::from_secs(5);
 
 /// A running standby, with the threads that read requests and watch for signals.
 #[derive(Debug)]
-pub(crate) struct ConnectionStandby {
-    pub(crate) shared: Arc<StandbyState>,
+pub struct ConnectionStandby {
+    pub shared: Arc<StandbyState>,
     threads: StoppableThreads,
 }
 
@@ -88,7 +88,7 @@ impl ConnectionStandby {
     ///
     /// # Errors
     /// Those of mapping the ledger and of starting threads.
-    pub(crate) fn start(fuse: OwnedFd, ledger: Arc<Ledger>, is_restart: bool, has_old_pages: bool) -> io::Result<Self> {
+    pub fn start(fuse: OwnedFd, ledger: Arc<Ledger>, is_restart: bool, has_old_pages: bool) -> io::Result<Self> {
         let shared = Arc::new(StandbyState::new(FuseChannel::new(fuse), ledger, is_restart, has_old_pages)?);
         let threads = StoppableThreads::default();
         let reader = Arc::clone(&shared);
@@ -108,17 +108,17 @@ impl ConnectionStandby {
     }
 
     /// Whether the volume has been unmounted, or its connection aborted.
-    pub(crate) fn is_disconnected(&self) -> bool {
+    pub fn is_disconnected(&self) -> bool {
         self.shared.is_disconnected.load(Ordering::SeqCst)
     }
 
     /// The number of requests that wait for the next daemon.
-    pub(crate) fn waiting(&self) -> usize {
+    pub fn waiting(&self) -> usize {
         self.shared.waiting.lock().len()
     }
 
     /// Invalidates the pages of all open files, and discards those that are dirty. Returns whether that has succeeded.
-    pub(crate) fn invalidate_pages(&self) -> bool {
+    pub fn invalidate_pages(&self) -> bool {
         let mut remaining = listed_inodes(&self.shared.ledger).open;
         let mut progressed = Instant::now();
         while !remaining.is_empty() {
@@ -392,7 +392,7 @@ impl StandbyState {
     }
 
     /// Whether changes of the previous daemon may not be on the disk.
-    pub(crate) fn has_lost_changes(&self) -> bool {
+    pub fn has_lost_changes(&self) -> bool {
         has_unsynced(&self.ledger)
             || self.ledger.requests().iter().any(|slot| slot.has(state::FAILED) && slot.is_writeback())
     }

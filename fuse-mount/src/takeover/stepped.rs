@@ -10,14 +10,14 @@ use parking_lot::Mutex;
 use super::ledger::{HeaderField, Ledger, RequestSlot};
 pub use super::standby::StandbyState as Standby;
 use super::{Tracker, listed_inodes};
-pub use crate::kernel::native::ReplySink;
-use crate::kernel::native::intercept::Interceptor;
-use crate::kernel::native::{Buffer, FuseChannel, SteppedTransport};
-use crate::kernel::{FuseNodeId, FuseProtocol, Service};
+pub use fuse::native::ReplySink;
+use fuse::native::intercept::Interceptor;
+use fuse::native::{Buffer, FuseChannel, SteppedTransport};
+use fuse::{FuseNodeId, FuseProtocol, Service};
 
 /// The ledger of one connection.
 #[derive(Debug)]
-pub struct SimulatedLedger(pub(crate) Arc<Ledger>);
+pub struct SimulatedLedger(pub Arc<Ledger>);
 
 impl SimulatedLedger {
     /// A ledger is never unmapped, so this reuses one if it can.
@@ -64,7 +64,7 @@ pub struct SteppedSession<S> {
 }
 
 impl<S: Service> SteppedSession<S> {
-    pub(crate) fn new(
+    pub fn new(
         service: Arc<S>,
         tracker: Arc<Tracker>,
         protocol: FuseProtocol,

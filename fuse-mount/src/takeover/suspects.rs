@@ -6,9 +6,10 @@
 
 use std::time::Duration;
 
+use fuse::native::Opcode;
+
 use super::ledger::RequestSlot;
 use super::tracker::Tracker;
-use crate::kernel::native::Opcode;
 
 /// Slot flag, above those of the ledger: the request is a suspect.
 const SUSPECT: u64 = 1 << 32;

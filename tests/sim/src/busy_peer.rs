@@ -8,8 +8,8 @@ use std::time::Duration;
 use fs_core::error::FsError;
 use fs_core::fs::{MountOptions, Synchronous};
 use fs_core::types::{Allocation, Caller, InodeNo, OpenFlags, RenameMode, WriteFlags};
+use fuse::FuseNodeId;
 use fuse_mount::handlers::Handlers;
-use fuse_mount::kernel::FuseNodeId;
 use futures_util::future::{Either, join, select};
 use parking_lot::Mutex;
 

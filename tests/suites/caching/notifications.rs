@@ -11,13 +11,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use fuse_mount::kernel::{FuseNodeId, Notifier, Session, Transport, TransportOptions};
-use fuse_mount::mount::options::Options;
-use fuse_mount::mount::syscall::{self, FsType, Source};
+use fuse::syscall::{self, Source};
+use fuse::{FuseNodeId, Notifier, Session, Transport, TransportOptions};
 use lunfs_tests::command::until;
 use lunfs_tests::need;
 use lunfs_tests::scratch::{Guard, Leftover, Scratch};
 use lunfs_tests::watchdog::Watchdog;
+use mounts::mountinfo::FsType;
 use rustix::io::Errno;
 use rustix::mount::UnmountFlags;
 
@@ -48,9 +48,9 @@ impl TestMount {
         std::fs::create_dir(&dir).unwrap();
         let guard = Guard::new(Leftover::Mount(dir.clone()));
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).build().unwrap();
-        let fuse = syscall::open_fuse().unwrap();
+        let fuse = mounts::features::open_fuse().unwrap();
         let source = Source { kind: FsType::Fuse, device: Path::new("shelf"), block_bytes: 0 };
-        syscall::mount(&fuse, source, &dir, &Options::default()).unwrap();
+        syscall::mount(&fuse, source, &dir, rustix::mount::MountFlags::empty(), &[]).unwrap();
         let filesystem = Arc::new(OneFileFs::default());
         *filesystem.content.lock() = Some(b"old content".to_vec());
         let options = TransportOptions { transport, ..TransportOptions::default() };

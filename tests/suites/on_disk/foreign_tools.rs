@@ -175,7 +175,7 @@ fn the_mark_is_withheld_until_the_last_node_of_an_older_release_is_upgraded() {
     let disk = Disk::new("mark-mixed");
     let mount_old = |dir: &str| Detached::mount_of(&program, disk.volume.image(), disk.scratch.path(dir), "node=old");
     let old = mount_old("old");
-    let new = Mount::traced(&disk.volume, &disk.scratch.path("new"), "node=new", "fuse_mount::daemon::in_use=debug");
+    let new = Mount::traced(&disk.volume, &disk.scratch.path("new"), "node=new", "daemon::server::in_use=debug");
     assert!(!disk.is_in_use());
     // The guardian starts the old program again.
     old.crash();

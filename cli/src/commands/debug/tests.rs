@@ -7,7 +7,7 @@ use ::block::mem::MemDevice;
 use fs_core::format::block_size::BlockSize;
 use fs_core::fs::{Fs, MountOptions};
 use fs_core::types::attr::{Caller, WriteFlags};
-use fuse_mount::daemon::clock::Clock;
+use node::linux::clock::Clock;
 use serde_json::Value;
 
 use super::*;

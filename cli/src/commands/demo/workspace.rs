@@ -9,7 +9,7 @@ use std::process::{Command, Stdio};
 use std::sync::Mutex;
 
 use anyhow::{Context, bail};
-use fuse_mount::daemon::guardian::GUARD;
+use daemon::server::guardian::GUARD;
 use mounts::registry::Registered;
 use rustix::io::Errno;
 use rustix::mount::UnmountFlags;

@@ -12,8 +12,8 @@ use block::device::{BlockDevice, Durability, IoBuf};
 use block::probe;
 use block::vhdx::VhdxKind;
 use clap::Args;
-use fuse_mount::error::MountError;
 use inspect::image::{Header, validate, write};
+use node::error::MountError;
 use node::linux::refuse_if_used;
 
 use crate::commands::mkfs::target::Target;

@@ -23,12 +23,13 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
 use clap::ValueEnum;
-use fuse_mount::daemon::{self, MountRequest, registry};
-use fuse_mount::mount::options::Options;
-use fuse_mount::mount::{mountinfo, secret_option, spec, target};
+use daemon::server::{self, MountRequest, registry};
+use daemon::system::options::Options;
+use daemon::system::secret_option;
 use monitor::Collector;
 use monitor::http::{self, Token};
 use mounts::client::Daemon;
+use mounts::{mountinfo, spec, target};
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::fs::Mode;
 use support::proc::{self, Stat};
@@ -146,7 +147,7 @@ pub(super) fn run(role: Role, point: PathBuf) -> io::Result<()> {
 }
 
 fn supervise(point: &Path) -> io::Result<()> {
-    daemon::detach_companion();
+    server::detach_companion();
     // By its path, so that a new server runs the upgraded program.
     let program = std::env::current_exe()?;
     loop {

@@ -10,10 +10,10 @@ use control::quotas::QuotaUsage;
 use control::roster::Roster;
 use control::symptoms::Symptoms;
 use control::usage::Usage;
-use fuse_mount::mount::{mountinfo, target};
 use inspect::health::{faults, view};
 use monitor::{Event, Source, Space, Status};
 use mounts::client::{ControlError, Daemon};
+use mounts::{mountinfo, target};
 
 use crate::commands::events;
 use crate::output::escape;

@@ -14,7 +14,7 @@ use fs_core::fs::Fs;
 use fs_core::quota::SetQuota;
 use fs_core::types::addr::InodeNo;
 use fs_core::types::attr::FileKind;
-use fuse_mount::quota::directory::{self, DirectoryQuota};
+use fuse::quota::directory::{self, DirectoryQuota};
 use rustix::fs::{Mode, OFlags};
 use rustix::io::Errno;
 

@@ -4,7 +4,7 @@ use std::io;
 use std::path::Path;
 
 use fs_core::quota::{Quota, QuotaId, QuotaKind, QuotaMode, SetQuota};
-use fuse_mount::quota::{Mounted, Record, kind, mode, set};
+use fuse::quota::{Mounted, Record, kind, mode, set};
 use mounts::registry::{Registered, State};
 use mounts::spec;
 use node::admin::offline::{Access, Offline};

@@ -15,7 +15,7 @@ use std::process::ExitCode;
 
 use anyhow::{Context, bail, ensure};
 use clap::{ArgGroup, Args, Subcommand};
-use fuse_mount::daemon::services::{LAUNCH, SUPERVISE, run_as_supervisor};
+use daemon::server::services::{LAUNCH, SUPERVISE, run_as_supervisor};
 use mounts::client::Daemon;
 use service::admin::{Item, Overview};
 use service::catalog::Change;

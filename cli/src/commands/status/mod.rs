@@ -10,12 +10,13 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::Args;
-use fuse_mount::mount::{leftover, target};
+use daemon::system::leftover;
 use inspect::health::disk::DiskStatus;
 use inspect::health::mount::{Replies, ask, ask_with_quotas, failure, hung, no_daemon, waiting};
 use monitor::Health;
 use mounts::client::{Daemon, ResolvedSpec};
 use mounts::mountinfo::Mount;
+use mounts::target;
 use mounts::waiting::WaitingMount;
 use serde_json::Value;
 

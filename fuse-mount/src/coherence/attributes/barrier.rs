@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use fs_core::types::addr::InodeNo;
+use fuse::{Errno, FuseNodeId, LockKind, requester};
 
 use super::cached::AttributeBarrier;
 use crate::coherence::Coherence;
@@ -17,7 +18,6 @@ use crate::coherence::cache::KernelCache;
 use crate::coherence::handles::{MAPPER, WRITER, kind_of};
 use crate::coherence::kernel::Action;
 use crate::coherence::probes::{WARN_AFTER, unless_killed};
-use crate::kernel::{Errno, FuseNodeId, LockKind, requester};
 
 /// After a failed probe, writes and invalidations of the file wait for the barrier, because they make the kernel
 /// discard replies. The limit on that wait, the *hold*, doubles with each failure. There is a limit because a probe can
@@ -171,7 +171,7 @@ impl KernelCache {
 
 impl Coherence {
     /// Gives the kernel the file's current size after a file lock was granted, before the process continues.
-    pub(crate) async fn on_file_lock_granted(
+    pub async fn on_file_lock_granted(
         &self,
         (node, ino): (FuseNodeId, InodeNo),
         handle: u64,

@@ -17,7 +17,7 @@ use super::size::SizeState;
 pub(crate) struct CachedAttributes {
     pub(super) ino: u64,
     pub(super) generation: u64,
-    pub(crate) size: SizeState,
+    pub size: SizeState,
     /// The owner that was last reported, and whether the kernel is known to hold it.
     pub(super) owner: Ownership,
     pub(super) is_owner_exact: bool,

@@ -6,9 +6,8 @@
 use std::collections::VecDeque;
 
 use fs_core::types::attr::SetAttr;
+use fuse::{FuseNodeId, Process};
 use parking_lot::Mutex;
-
-use crate::kernel::{FuseNodeId, Process};
 
 /// The kernel truncates at once, so this only has to exceed the number of threads whose writes fail together.
 const THREADS_MAX: usize = 256;

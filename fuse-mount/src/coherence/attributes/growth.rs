@@ -10,10 +10,11 @@
 use std::sync::Weak;
 use std::time::Duration;
 
+use fuse::FuseNodeId;
+
 use crate::coherence::Coherence;
 use crate::coherence::cache::{KernelCache, POLL};
 use crate::coherence::kernel::{Action, MountProbe};
-use crate::kernel::FuseNodeId;
 
 /// A refresh that takes longer waits for a READ that a freeze or a failed node blocks, which must not block others.
 const REFRESH_MAX: Duration = Duration::from_secs(1);

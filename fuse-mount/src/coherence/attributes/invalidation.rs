@@ -2,11 +2,12 @@
 
 use std::sync::Arc;
 
+use fuse::FuseNodeId;
+
 use crate::coherence::cache::{KernelCache, POLL};
 use crate::coherence::kernel::Kernel;
 use crate::coherence::table::CacheTable;
 use crate::coherence::timeouts::CacheTime;
-use crate::kernel::FuseNodeId;
 
 impl CacheTable {
     /// Records that an invalidation has failed, because the kernel has not yet applied the reply that introduces
@@ -45,7 +46,7 @@ impl KernelCache {
 
     /// Invalidates all attributes, so that the kernel also uses no dentry without a request. For a node whose locks
     /// pass to peers before its lease ends.
-    pub(crate) fn invalidate_all_attributes(&self) {
+    pub fn invalidate_all_attributes(&self) {
         let nodes = self.table.lock().with_timeout(self.now());
         if let Some(kernel) = self.kernel() {
             for node in nodes {

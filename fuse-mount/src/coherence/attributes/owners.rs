@@ -2,13 +2,13 @@
 //! changed.
 
 use fs_core::types::attr::Ownership;
+use fuse::{Errno, FuseNodeId, Process};
 
 use super::cached::CachedAttributes;
 use crate::coherence::Coherence;
 use crate::coherence::cache::KernelCache;
 use crate::coherence::kernel::Action;
 use crate::coherence::probes::unless_killed;
-use crate::kernel::{Errno, FuseNodeId, Process};
 
 impl KernelCache {
     /// The owner against which the kernel checks requests, if that is certain.
@@ -31,12 +31,12 @@ impl KernelCache {
 
 impl Coherence {
     /// The owner against which the kernel has checked the running request, if that is certain.
-    pub(crate) fn checked_owner(&self, node: FuseNodeId) -> Option<Ownership> {
+    pub fn checked_owner(&self, node: FuseNodeId) -> Option<Ownership> {
         self.shared()?.owner(node)
     }
 
     /// Authorises a request that the kernel may have checked against a previous owner. `owner` is the current one.
-    pub(crate) async fn check_owner(&self, node: FuseNodeId, process: Process, owner: Ownership) -> Result<(), Errno> {
+    pub async fn check_owner(&self, node: FuseNodeId, process: Process, owner: Ownership) -> Result<(), Errno> {
         if process.counts_as(owner) {
             return Ok(());
         }

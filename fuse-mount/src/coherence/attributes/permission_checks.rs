@@ -7,9 +7,9 @@ use fs_core::error::FsError;
 use fs_core::fs::Fs;
 use fs_core::types::addr::InodeNo;
 use fs_core::types::attr::Attr;
+use fuse::{FuseNodeId, requester};
 
 use crate::coherence::cache::KernelCache;
-use crate::kernel::{FuseNodeId, requester};
 
 impl KernelCache {
     /// Keeps the attributes of a shipped create for the check that open(2) makes next.

@@ -7,11 +7,11 @@ use std::time::Duration;
 
 use fs_core::fs::Fs;
 use fs_core::types::addr::InodeNo;
+use fuse::{Errno, FuseNodeId, requester};
 
 use crate::coherence::cache::KernelCache;
 use crate::coherence::kernel::Action;
 use crate::coherence::timeouts::READ_MAX;
-use crate::kernel::{Errno, FuseNodeId, requester};
 
 /// If the kernel discards this many sizes, over at least this time, a local resize is in progress. That resize may be
 /// waiting for the read.

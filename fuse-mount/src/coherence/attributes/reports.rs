@@ -3,13 +3,13 @@
 use std::sync::Weak;
 
 use fs_core::types::attr::{Attr, FileKind};
+use fuse::{Errno, FuseNodeId, requester};
 
 use super::cached::{CachedAttributes, owner_of};
 use super::size::SizeState;
 use crate::coherence::cache::KernelCache;
 use crate::coherence::kernel::{AttributeSnapshot, Shrinker};
 use crate::coherence::table::CachedInode;
-use crate::kernel::{Errno, FuseNodeId, requester};
 
 impl CachedInode {
     /// Whether the kernel may act on outdated attributes. Only open files use `i_size`, and OPEN has a barrier.

@@ -3,10 +3,10 @@
 use std::collections::BTreeSet;
 
 use fs_core::types::fast::HashMap;
+use fuse::FuseNodeId;
 
 use crate::coherence::glock_history::Ticket;
 use crate::coherence::timeouts::CacheTime;
-use crate::kernel::FuseNodeId;
 
 #[derive(Debug, Default)]
 pub(crate) struct AttributeState {

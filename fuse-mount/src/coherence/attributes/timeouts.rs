@@ -6,6 +6,7 @@
 use std::time::Duration;
 
 use fs_core::types::attr::{Attr, FileKind};
+use fuse::FuseNodeId;
 
 use super::state::AttributeTimeout;
 use crate::coherence::Coherence;
@@ -13,7 +14,6 @@ use crate::coherence::cache::KernelCache;
 use crate::coherence::glock_history::Ticket;
 use crate::coherence::table::{CacheTable, CachedInode};
 use crate::coherence::timeouts::{CacheTime, TIMEOUT_LONG, TIMEOUT_MAX};
-use crate::kernel::FuseNodeId;
 
 /// A file that was opened after this many consecutive refreshes gets short timeouts, which its next OPEN need not
 /// invalidate. In READDIRPLUS, which renews timeouts cheaply, one open suffices.
@@ -140,7 +140,7 @@ impl KernelCache {
 
 impl Coherence {
     /// Records that the kernel is about to read an ACL, which it caches without a timeout.
-    pub(crate) fn note_acl_read(&self, node: FuseNodeId) {
+    pub fn note_acl_read(&self, node: FuseNodeId) {
         if let Some(cache) = self.shared()
             && let Some(timeout) = cache.table.lock().timeout(node)
         {

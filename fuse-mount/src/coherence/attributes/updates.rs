@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use fs_core::types::attr::{Attr, SetAttr};
+use fuse::{Attributes, Entry, Errno, FuseNodeId, Process, requester};
 
 use super::cached::CachedAttributes;
 use super::size::SizeEffect;
@@ -11,7 +12,6 @@ use crate::coherence::cache::KernelCache;
 use crate::coherence::glock_history::Ticket;
 use crate::coherence::table::CacheTable;
 use crate::coherence::timeouts::SHORT;
-use crate::kernel::{Attributes, Entry, Errno, FuseNodeId, Process, requester};
 
 /// Limits `unapplied`. When it is full it is cleared, and probes confirm those updates instead.
 const THREADS_MAX: usize = 4096;
@@ -118,7 +118,7 @@ impl KernelCache {
 
 impl Coherence {
     /// Begins a SETATTR, a LINK or a CREATE of an existing file: the kernel applies their replies unconditionally.
-    pub(crate) fn replace_attributes(&self, node: FuseNodeId) -> Replacement<'_> {
+    pub fn replace_attributes(&self, node: FuseNodeId) -> Replacement<'_> {
         Replacement {
             coherence: self,
             update: self.shared().map(|cache| cache.begin_update(node, SizeEffect::Unknown)),
@@ -129,7 +129,7 @@ impl Coherence {
     ///
     /// # Errors
     /// `EINTR` if the daemon cannot tell. The kernel ignores that, and a process repeats its call.
-    pub(crate) async fn is_kernel_truncation(
+    pub async fn is_kernel_truncation(
         &self,
         node: FuseNodeId,
         change: &SetAttr,
@@ -143,14 +143,14 @@ impl Coherence {
 }
 
 /// A request whose reply replaces the kernel's attributes.
-pub(crate) struct Replacement<'a> {
+pub struct Replacement<'a> {
     coherence: &'a Coherence,
     update: Option<UpdateGuard<'a>>,
 }
 
 impl Replacement<'_> {
     /// Marks the request as one that sets the size.
-    pub(crate) async fn mark_truncation(&mut self) {
+    pub async fn mark_truncation(&mut self) {
         if let Some(guard) = &mut self.update {
             guard.mark_truncation();
         }
@@ -160,7 +160,7 @@ impl Replacement<'_> {
     }
 
     /// Builds the reply to SETATTR.
-    pub(crate) fn into_attributes(self, attr: Attr) -> Attributes {
+    pub fn into_attributes(self, attr: Attr) -> Attributes {
         if let Some(update) = self.update {
             update.replies_with(&attr);
         }
@@ -169,7 +169,7 @@ impl Replacement<'_> {
     }
 
     /// Builds the reply to LINK or CREATE. It consumes a reference to the inode.
-    pub(crate) fn into_entry(self, attr: Attr) -> Entry {
+    pub fn into_entry(self, attr: Attr) -> Entry {
         let reply = self.coherence.entry(attr, Ticket::default(), Duration::ZERO);
         self.into_attributes(attr);
         reply

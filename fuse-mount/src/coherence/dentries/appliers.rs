@@ -16,12 +16,13 @@ use std::collections::BTreeMap;
 use std::sync::Once;
 use std::time::Duration;
 
+use fuse::FuseNodeId;
+
 use super::directory::{Applier, ReplyEffect};
 use crate::coherence::cache::{KernelCache, POLL};
 use crate::coherence::kernel::{Kernel, ThreadState, WaitChannel};
 use crate::coherence::table::CacheTable;
 use crate::coherence::timeouts::{CacheTime, GRACE};
-use crate::kernel::FuseNodeId;
 
 /// A thread that has used this much CPU time has left the code that applies a reply.
 const BUSY: Duration = Duration::from_millis(30);

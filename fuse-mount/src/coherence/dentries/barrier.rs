@@ -12,6 +12,7 @@ use fs_core::error::FsError;
 use fs_core::fs::Fs;
 use fs_core::types::addr::InodeNo;
 use fs_core::types::attr::Attr;
+use fuse::{FuseNodeId, requester};
 use futures_util::FutureExt;
 
 use super::blockage::{InvalidationOutcome, Outdated};
@@ -19,7 +20,6 @@ use super::checks::BarrierStep;
 use super::directory::Dentries;
 use crate::coherence::cache::{KernelCache, POLL};
 use crate::coherence::glock_history::Ticket;
-use crate::kernel::{FuseNodeId, requester};
 
 impl KernelCache {
     /// Returns when the kernel has no dentry in the directory `node` that a completed operation has outdated. `attr`

@@ -13,6 +13,7 @@ use std::time::Duration;
 use fs_core::error::FsError;
 use fs_core::fs::Fs;
 use fs_core::types::addr::InodeNo;
+use fuse::{FuseNodeId, NO_NAME};
 use futures_util::FutureExt;
 use parking_lot::Mutex;
 
@@ -22,7 +23,6 @@ use crate::coherence::cache::KernelCache;
 use crate::coherence::glock_history::Ticket;
 use crate::coherence::kernel::Kernel;
 use crate::coherence::timeouts::{CacheTime, GRACE, TIMEOUT_MAX};
-use crate::kernel::{FuseNodeId, NO_NAME};
 
 /// An invalidation counts as blocked when it has made no progress for this long.
 const BLOCKED_AFTER: Duration = Duration::from_millis(5);

@@ -5,6 +5,8 @@
 
 use std::sync::Arc;
 
+use fuse::{FuseNodeId, requester};
+
 use super::directory::{DentryRecord, ReplyEffect, UnappliedChange};
 use super::state::DentryKey;
 use crate::coherence::Coherence;
@@ -12,7 +14,6 @@ use crate::coherence::cache::KernelCache;
 use crate::coherence::glock_history::Ticket;
 use crate::coherence::table::CacheTable;
 use crate::coherence::timeouts::CacheTime;
-use crate::kernel::{FuseNodeId, requester};
 use crate::takeover::StoredDentry;
 
 /// A directory entry that a local change involves. Its record is moved here from the directory for that time.
@@ -105,7 +106,7 @@ impl CacheTable {
 
 impl Coherence {
     /// Begins a local change of directory entries. Dropping the result ends it, which must precede the reply.
-    pub(crate) fn begin_change<'a, const N: usize>(&'a self, entries: [DentryKey<'a>; N]) -> EntryChange<'a, N> {
+    pub fn begin_change<'a, const N: usize>(&'a self, entries: [DentryKey<'a>; N]) -> EntryChange<'a, N> {
         let mut entries = entries.map(|(parent, name)| ChangingEntry { parent, name, record: None });
         let begin =
             |cache: &Arc<KernelCache>| cache.table.lock().begin_change(&mut entries, requester::thread(), cache.now());
@@ -116,13 +117,13 @@ impl Coherence {
     }
 
     /// Whether this node has just removed a file of this name, as a database does with its rollback journal.
-    pub(crate) fn is_recreated(&self, parent: FuseNodeId, name: &[u8]) -> bool {
+    pub fn is_recreated(&self, parent: FuseNodeId, name: &[u8]) -> bool {
         self.shared().is_some_and(|cache| cache.table.lock().was_removed_last(parent, name))
     }
 }
 
 /// A local change of directory entries. Unless one of its methods is called, the change counts as failed.
-pub(crate) struct EntryChange<'a, const N: usize> {
+pub struct EntryChange<'a, const N: usize> {
     coherence: &'a Coherence,
     entries: [ChangingEntry<'a>; N],
     began: Option<Ticket>,
@@ -135,13 +136,13 @@ pub(crate) struct EntryChange<'a, const N: usize> {
 
 impl EntryChange<'_, 1> {
     /// Records that the entry was created or removed, which ends the timeout of its dentry.
-    pub(crate) fn succeeded(mut self) {
+    pub fn succeeded(mut self) {
         self.entries[0].record = None;
         self.has_succeeded = true;
     }
 
     /// As `succeeded`, for UNLINK.
-    pub(crate) fn unlinked(self) {
+    pub fn unlinked(self) {
         if let (Some(cache), [entry]) = (self.coherence.shared(), &self.entries) {
             cache.table.lock().note_removal(entry.parent, entry.name);
         }
@@ -149,7 +150,7 @@ impl EntryChange<'_, 1> {
     }
 
     /// As `succeeded`, for RMDIR.
-    pub(crate) fn removed_directory(self) {
+    pub fn removed_directory(self) {
         if let (Some(cache), [entry]) = (self.coherence.shared(), &self.entries) {
             cache.table.lock().dentries.locations.clear(&(entry.parent, entry.name.to_vec()));
         }
@@ -160,7 +161,7 @@ impl EntryChange<'_, 1> {
 impl EntryChange<'_, 2> {
     /// Records that the first entry has replaced the second, or that the two were exchanged. A moved dentry keeps its
     /// timeout.
-    pub(crate) fn renamed(mut self, is_exchange: bool) {
+    pub fn renamed(mut self, is_exchange: bool) {
         self.has_succeeded = true;
         let [source, target] = &mut self.entries;
         let replaced = std::mem::replace(&mut target.record, source.record.take());

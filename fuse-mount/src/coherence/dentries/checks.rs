@@ -5,11 +5,12 @@
 
 use std::sync::Arc;
 
+use fuse::FuseNodeId;
+
 use super::directory::{CachedDirectory, CheckState, Dentries, DentryRecord, UnappliedChange};
 use crate::coherence::glock_history::{CONTENDED, Ticket};
 use crate::coherence::table::CacheTable;
 use crate::coherence::timeouts::{CacheTime, TIMEOUT_MAX};
-use crate::kernel::FuseNodeId;
 
 /// The next step of a directory's barrier.
 #[derive(Debug)]

@@ -6,13 +6,13 @@ use std::time::Duration;
 
 use fs_core::dir::Link;
 use fs_core::types::attr::FileKind;
+use fuse::{FuseNodeId, requester};
 use futures_util::future::Shared;
 use parking_lot::Mutex;
 
 use crate::coherence::glock_history::Ticket;
 use crate::coherence::kernel::KernelCall;
 use crate::coherence::timeouts::{CacheTime, GRACE, TIMEOUT_LONG, TIMEOUT_MAX};
-use crate::kernel::{FuseNodeId, requester};
 use crate::takeover::StoredDentry;
 
 /// How long a dentry with a long timeout is tracked. The kernel starts the timeout when the requester runs, which can

@@ -15,6 +15,7 @@ use std::sync::atomic::{AtomicI32, Ordering};
 use std::time::Duration;
 
 use fs_core::types::attr::FileKind;
+use fuse::{Attributes, Entry, Errno, FuseNodeId};
 use futures_util::future::join_all;
 use parking_lot::Mutex;
 
@@ -25,7 +26,6 @@ use crate::coherence::glock_history::Ticket;
 use crate::coherence::kernel::{Action, CachedTarget, ForcedLookup, Kernel};
 use crate::coherence::table::CacheTable;
 use crate::coherence::timeouts::CacheTime;
-use crate::kernel::{Attributes, Entry, Errno, FuseNodeId};
 
 /// Limits the negative dentries of a directory, because the forced lookup of each occupies a thread until the inode
 /// lock is free.
@@ -137,7 +137,7 @@ impl KernelCache {
 
 impl Coherence {
     /// The reply to the running LOOKUP of `name`, if it belongs to a forced lookup.
-    pub(crate) fn forced_lookup_reply(&self, name: &[u8]) -> Option<Result<Entry, Errno>> {
+    pub fn forced_lookup_reply(&self, name: &[u8]) -> Option<Result<Entry, Errno>> {
         let cache = self.shared()?;
         let probe = cache.running_probe()?;
         let lookup = probe.lookup.as_ref()?;
@@ -151,7 +151,7 @@ impl Coherence {
 
     /// Whether the running request is a probe's permission check of `node` that needs no ACL. A capability passes it,
     /// or else the probe could not open its inode by handle anyway.
-    pub(crate) fn serves_privileged_check(&self, node: FuseNodeId) -> bool {
+    pub fn serves_privileged_check(&self, node: FuseNodeId) -> bool {
         let Some(cache) = self.shared() else { return false };
         let is_forced = cache.running_probe().is_some_and(|probe| probe.lookup.is_some());
         is_forced && rustix::process::geteuid().is_root() || cache.serves_probe_of_other(node)

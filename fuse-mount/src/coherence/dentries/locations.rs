@@ -6,7 +6,7 @@
 
 use std::collections::HashMap;
 
-use crate::kernel::FuseNodeId;
+use fuse::FuseNodeId;
 
 /// A parent directory and a name in it.
 pub(super) type Location = (FuseNodeId, Vec<u8>);

@@ -6,9 +6,10 @@
 use std::collections::HashMap;
 use std::hash::{BuildHasher, RandomState};
 
+use fuse::FuseNodeId;
+
 use crate::coherence::glock_history::CONTENDED;
 use crate::coherence::timeouts::CacheTime;
-use crate::kernel::FuseNodeId;
 
 /// Old entries are dropped whenever the number of threads reaches a multiple of this.
 const SWEEP_EVERY: usize = 4096;

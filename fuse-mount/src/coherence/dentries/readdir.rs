@@ -1,5 +1,7 @@
 //! Decides when the kernel may cache readdir results, and invalidates that cache.
 
+use fuse::FuseNodeId;
+
 use super::directory::{CheckState, ReaddirCache, ReaddirCacheUse};
 use super::records::QUIET_MIN;
 use crate::coherence::Coherence;
@@ -8,7 +10,6 @@ use crate::coherence::handles::READDIR_CACHE;
 use crate::coherence::pages::ALL;
 use crate::coherence::table::CacheTable;
 use crate::coherence::timeouts::CacheTime;
-use crate::kernel::FuseNodeId;
 
 impl CacheTable {
     /// Records that the kernel may have a readdir cache from an earlier daemon, and `users` file descriptions that read
@@ -88,7 +89,7 @@ impl KernelCache {
 
 impl Coherence {
     /// Serves OPENDIR. Returns a handle if the kernel may cache the readdir results.
-    pub(crate) async fn open_directory(&self, node: FuseNodeId) -> Option<u64> {
+    pub async fn open_directory(&self, node: FuseNodeId) -> Option<u64> {
         let cache = self.shared().filter(|_| self.mode == CacheMode::Cached && !self.fs.records_each_access(true))?;
         let usage = cache.table.lock().open_readdir_cache(node, cache.now());
         if usage == ReaddirCacheUse::AfterClearing {

@@ -5,6 +5,7 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use fs_core::types::attr::{Attr, FileKind};
+use fuse::{FuseNodeId, requester};
 
 use super::directory::{CachedDirectory, DentryRecord, ReplyEffect};
 use super::forced::NEGATIVE_MAX;
@@ -13,7 +14,6 @@ use crate::coherence::Coherence;
 use crate::coherence::glock_history::Ticket;
 use crate::coherence::table::{CacheTable, CachedInode};
 use crate::coherence::timeouts::CacheTime;
-use crate::kernel::{FuseNodeId, requester};
 
 /// A directory that a local process changed more recently than this is not worth caching.
 pub(super) const QUIET_MIN: Duration = Duration::from_millis(50);

@@ -4,13 +4,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use fs_core::types::attr::FileKind;
+use fuse::{Entry, FuseNodeId};
 use futures_util::future::OptionFuture;
 
 use super::locations::Location;
 use super::state::{DentryKey, DentryState};
 use crate::coherence::cache::KernelCache;
 use crate::coherence::table::CacheTable;
-use crate::kernel::{Entry, FuseNodeId};
 
 /// How long a lookup waits for the invalidation of a moved directory's old location.
 const RELOCATION_WAIT: Duration = Duration::from_millis(100);
@@ -56,7 +56,7 @@ impl KernelCache {
 
     /// Has the kernel evict an inode that a peer is about to deallocate. The dentries in a directory pin it until its
     /// own dentry is invalidated.
-    pub(crate) fn prune(self: &Arc<Self>, number: u64) {
+    pub fn prune(self: &Arc<Self>, number: u64) {
         if self.kernel().is_none() {
             return;
         }

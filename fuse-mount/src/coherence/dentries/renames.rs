@@ -13,6 +13,7 @@
 use std::hash::BuildHasher;
 
 use fs_core::types::attr::{Attr, FileKind};
+use fuse::{FuseNodeId, requester};
 use futures_util::future::OptionFuture;
 
 use super::directory::CheckState;
@@ -22,7 +23,6 @@ use crate::coherence::cache::KernelCache;
 use crate::coherence::glock_history::CONTENDED;
 use crate::coherence::table::CacheTable;
 use crate::coherence::timeouts::{CacheTime, GRACE};
-use crate::kernel::{FuseNodeId, requester};
 
 /// A system call that began under the previous daemon sends its next request within this many sequence numbers.
 const FIRST_REQUESTS: u64 = 1024;

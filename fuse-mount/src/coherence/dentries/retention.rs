@@ -10,11 +10,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use fs_core::types::attr::{Attr, FileKind};
+use fuse::FuseNodeId;
 
 use super::directory::{CheckState, DentryRecord, DentryRecords, TRACKED, UnappliedChange};
 use crate::coherence::table::CacheTable;
 use crate::coherence::timeouts::{CacheTime, TIMEOUT_LONG, TIMEOUT_MAX};
-use crate::kernel::FuseNodeId;
 use crate::takeover::{DentryStore, Ledger, StoredDentry};
 
 /// Limits the dentries with a long timeout in one directory, and so the work of each barrier.

@@ -3,13 +3,13 @@
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::sync::Arc;
 
+use fuse::FuseNodeId;
 use tokio::sync::watch;
 
 use super::directory::{CachedDirectory, CheckState, DentryRecords};
 use super::locations::{Location, Locations};
 use super::lookups::Lookups;
 use crate::coherence::timeouts::CacheTime;
-use crate::kernel::FuseNodeId;
 use crate::takeover::DentryStore;
 
 /// A directory and a name in it.

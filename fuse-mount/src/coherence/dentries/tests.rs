@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use fs_core::types::addr::InodeNo;
 use fs_core::types::attr::{Attr, FileKind, Timestamp};
+use fuse::FuseNodeId;
 
 use super::changes::ChangingEntry;
 use super::checks::BarrierStep;
@@ -13,7 +14,6 @@ use super::forced::NEGATIVE_MAX;
 use crate::coherence::glock_history::{CONTENDED, Ticket};
 use crate::coherence::table::CacheTable;
 use crate::coherence::timeouts::{CacheTime, TIMEOUT_MAX};
-use crate::kernel::FuseNodeId;
 
 const DIR: FuseNodeId = FuseNodeId(10);
 const OTHER_DIR: FuseNodeId = FuseNodeId(11);

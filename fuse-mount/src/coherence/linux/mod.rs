@@ -9,20 +9,20 @@ use std::time::{Duration, Instant};
 
 use cluster::id::Tick;
 use fs_core::types::env::Env;
+use fuse::caller::{self, DataRequest, ThreadState};
+use fuse::{FuseNodeId, FuseProtocol, Notifier};
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
+use mounts::mountinfo::FsId;
+use mounts::{connection, features};
 use node::runtime::platform::Clock;
 use tokio::runtime::Handle;
 
 use super::kernel::{AttributeSnapshot, Destination, Kernel, KernelCall, MountProbe, ProbeError};
-use crate::caller::{self, DataRequest, ThreadState};
-use crate::kernel::{FuseNodeId, FuseProtocol, Notifier};
-use crate::system::mountinfo::FsId;
-use crate::system::{connection, features};
-pub(crate) use probe::{InodeAddress, execute as execute_probe, open_inode};
+pub use probe::{InodeAddress, execute as execute_probe, open_inode};
 
 #[derive(Debug)]
-pub(crate) struct Linux {
+pub struct Linux {
     notifier: Notifier,
     /// Set when the mount has appeared.
     fs: Arc<OnceLock<FsId>>,
@@ -31,7 +31,7 @@ pub(crate) struct Linux {
 }
 
 impl Linux {
-    pub(crate) fn new(notifier: Notifier, fs: Arc<OnceLock<FsId>>) -> Self {
+    pub fn new(notifier: Notifier, fs: Arc<OnceLock<FsId>>) -> Self {
         Self { notifier, fs, probes: probe::ProbeRunner::default(), pruner: Arc::default() }
     }
 
@@ -160,7 +160,7 @@ impl Kernel for Linux {
 
 /// The clock of the kernel's cache timeouts. Unlike that of the lease, it stops while the host is suspended.
 #[derive(Debug)]
-pub(crate) struct Uptime(pub(crate) Handle, pub(crate) Instant);
+pub struct Uptime(pub Handle, pub Instant);
 
 impl Clock for Uptime {
     fn now(&self) -> Tick {

@@ -1,4 +1,4 @@
-//! Runs probes, the daemon's system calls on its own mount, on a worker thread of the [proxy](crate::proxy) process.
+//! Runs probes, the daemon's system calls on its own mount, on a worker thread of the [proxy](fuse::proxy) process.
 //!
 //! This file has both sides: the daemon sends a `ProbeRequest` as JSON, and the proxy serves it in `execute`.
 #![allow(unsafe_code)] // rustix has no `open_by_handle_at`.
@@ -12,6 +12,10 @@ use std::sync::{Arc, Once};
 use std::time::{Duration, Instant};
 
 use fs_core::types::attr::{Ownership, Timestamp};
+use fuse::caller::{DataRequest, ThreadState};
+use fuse::proxy::{self, CallKind};
+use fuse::{FuseNodeId, Notifier};
+use mounts::mountinfo::{self, FsId};
 use parking_lot::Mutex;
 use rustix::fs::{AtFlags, CWD, Mode, OFlags, SeekFrom, Statx, StatxFlags};
 use rustix::io::Errno;
@@ -19,11 +23,7 @@ use serde::{Deserialize, Serialize};
 use support::proc;
 use tokio::sync::Semaphore;
 
-use crate::caller::{DataRequest, ThreadState};
 use crate::coherence::kernel::{self, Action, AttributeSnapshot, Destination, MountProbe, ProbeError};
-use crate::kernel::{FuseNodeId, Notifier};
-use crate::proxy::{self, CallKind};
-use crate::system::mountinfo::{self, FsId};
 
 /// Limit the concurrent probes that can wait for a lock, and those that cannot. Each occupies a blocking thread, and
 /// invalidations need some of those too.
@@ -107,8 +107,7 @@ fn call_proxy<T: serde::de::DeserializeOwned>(request: &ProbeRequest, observe: i
 fn relay(call: ProbeTarget, probe: &MountProbe) -> Result<AttributeSnapshot, ProbeError> {
     let observe = |thread, begins| probe.thread.store(if begins { thread } else { 0 }, Ordering::SeqCst);
     let outcome: ProbeResult = call_proxy(&ProbeRequest::Inode(call), observe).map_err(ProbeError::Unreachable)?;
-    let (size, uid, gid, mode, (sec, nsec)) =
-        outcome.map_err(|errno| ProbeError::Request(crate::kernel::Errno(errno)))?;
+    let (size, uid, gid, mode, (sec, nsec)) = outcome.map_err(|errno| ProbeError::Request(fuse::Errno(errno)))?;
     let owner = Ownership { uid, gid };
     let ctime = Timestamp { sec, nsec };
     Ok(AttributeSnapshot { size, owner, permissions: u32::from(mode) & 0o7777, ctime })
@@ -214,7 +213,7 @@ pub(super) fn copy_buffer(write: DataRequest) -> Option<Vec<u8>> {
 ///
 /// # Errors
 /// The inode cannot be opened.
-pub(crate) fn execute(request: &[u8]) -> io::Result<Vec<u8>> {
+pub fn execute(request: &[u8]) -> io::Result<Vec<u8>> {
     let target = match serde_json::from_slice(request)? {
         ProbeRequest::Inode(target) => target,
         ProbeRequest::Lookup(target, name, held) => return Ok(serde_json::to_vec(&look_up(target, &name, held)?)?),
@@ -239,18 +238,18 @@ fn open_target(target: ProbeTarget) -> io::Result<OwnedFd> {
 
 /// An inode that the kernel holds.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
-pub(crate) struct InodeAddress {
-    pub(crate) fs: (u32, u32),
+pub struct InodeAddress {
+    pub fs: (u32, u32),
     /// The kernel's node ID.
-    pub(crate) node: u64,
-    pub(crate) ino: u64,
-    pub(crate) generation: u64,
+    pub node: u64,
+    pub ino: u64,
+    pub generation: u64,
     /// A thread that may have it open.
-    pub(crate) requester: u32,
+    pub requester: u32,
 }
 
 /// Opens an inode with `O_PATH`. Not for a thread of the daemon, because it may send requests.
-pub(crate) fn open_inode(InodeAddress { fs, node, ino, generation, requester }: InodeAddress) -> io::Result<OwnedFd> {
+pub fn open_inode(InodeAddress { fs, node, ino, generation, requester }: InodeAddress) -> io::Result<OwnedFd> {
     open_target(ProbeTarget { fs, node, ino, generation, requester, action: Action::Nothing })
 }
 

@@ -3,12 +3,11 @@
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
+use fuse::own_mount::MountCall;
+use fuse::{FuseNodeId, Notifier};
+use mounts::mountinfo::FsId;
 use parking_lot::Mutex;
 use rustix::io::Errno;
-
-use crate::kernel::{FuseNodeId, Notifier};
-use crate::system::mountinfo::FsId;
-use crate::system::own_mount::MountCall;
 
 /// Before Linux 6.18 the daemon can only evict all unused inodes, which is costly. It does so at most this often.
 const PAUSE_MIN: Duration = Duration::from_secs(1);

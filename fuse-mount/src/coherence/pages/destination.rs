@@ -7,9 +7,10 @@
 
 use std::sync::Arc;
 
+use fuse::{FuseNodeId, requester};
+
 use crate::coherence::cache::KernelCache;
 use crate::coherence::kernel::Destination;
-use crate::kernel::{FuseNodeId, requester};
 
 /// Limits the set of undisturbed threads. Further threads count as disturbed.
 const THREADS_MAX: usize = 4096;

@@ -3,11 +3,11 @@
 //! From Linux 6.9, the kernel completes a cached open only after the file's parallel writes, and no signal ends that
 //! wait. The OPEN therefore waits for them first, in case they are blocked by a freeze or a failed node.
 
+use fuse::{Errno, FuseNodeId, requester};
 use futures_util::FutureExt;
 
 use crate::coherence::cache::KernelCache;
 use crate::coherence::probes::unless_killed;
-use crate::kernel::{Errno, FuseNodeId, requester};
 
 /// A WRITE that the kernel may have sent in parallel with others.
 pub(super) struct ParallelWrite<'a> {

@@ -3,13 +3,13 @@
 use std::collections::BTreeSet;
 use std::ops::Range;
 
+use fuse::FuseNodeId;
 use tokio::sync::oneshot;
 
 use super::ranges::{ALL, RangeSuperset, overlap, pages_of};
 use super::reading::AdmittedRead;
 use super::zeroed_parts::Zeroings;
 use crate::coherence::kernel::Shrinker;
-use crate::kernel::FuseNodeId;
 
 const FOLIO_MAX_BYTES: u64 = 2 << 20;
 

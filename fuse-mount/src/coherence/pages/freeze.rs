@@ -6,6 +6,7 @@
 
 use std::sync::Arc;
 
+use fuse::{Errno, FuseNodeId};
 use futures_util::FutureExt;
 use futures_util::future::join_all;
 
@@ -14,7 +15,6 @@ use super::{ALL, CachedFile, PageInvalidation, STUCK_AFTER};
 use crate::coherence::cache::KernelCache;
 use crate::coherence::probes::unless_killed;
 use crate::coherence::table::{CacheTable, CachedInode};
-use crate::kernel::{Errno, FuseNodeId};
 
 /// A write-through that may cache pages. A freeze waits until this is dropped.
 pub(super) struct AdmittedWrite<'a>(&'a KernelCache);
@@ -42,13 +42,13 @@ impl CacheTable {
 
 impl KernelCache {
     /// Invalidates all writable pages. READs for pages that a mapping could dirty wait until [`KernelCache::thaw`].
-    pub(crate) async fn block_stores(self: &Arc<Self>) {
+    pub async fn block_stores(self: &Arc<Self>) {
         self.table.lock().pages.is_frozen = true;
         self.invalidate_writable(|file| file.opens > 0 || file.is_writable).await;
     }
 
     /// As [`KernelCache::block_stores`]. Write-throughs wait too, so no such page is cached from the return on.
-    pub(crate) async fn freeze(self: &Arc<Self>) {
+    pub async fn freeze(self: &Arc<Self>) {
         self.table.lock().pages.write_delay = Some(STUCK_AFTER);
         self.block_stores().await;
         let is_settled = |table: &CacheTable| {
@@ -67,7 +67,7 @@ impl KernelCache {
         join_all(invalidations.iter().map(PageInvalidation::invalidate_after_reads)).await;
     }
 
-    pub(crate) fn thaw(&self) {
+    pub fn thaw(&self) {
         {
             let pages = &mut self.table.lock().pages;
             (pages.is_frozen, pages.write_delay) = (false, None);

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use fs_core::glock::service::{self, Done};
+use fuse::FuseNodeId;
 use futures_util::future::OptionFuture;
 
 use super::STUCK_AFTER;
@@ -15,7 +16,6 @@ use super::file::{CachedFile, ParkedRead};
 use crate::coherence::cache::{KernelCache, POLL};
 use crate::coherence::kernel::{Action, Kernel};
 use crate::coherence::probes::WARN_AFTER;
-use crate::kernel::FuseNodeId;
 
 pub(super) const STUCK_AFTER_MAX: Duration = Duration::from_secs(1);
 /// How long to wait for the inode lock. A holder that takes longer and is not truncating is waiting for a peer, and
@@ -24,7 +24,7 @@ const SYNC_MAX: Duration = Duration::from_secs(1);
 
 /// An invalidation of `range`. It parks the file's new READs until it is dropped.
 #[derive(Debug)]
-pub(crate) struct PageInvalidation {
+pub struct PageInvalidation {
     pub(super) cache: Arc<KernelCache>,
     pub(super) node: FuseNodeId,
     pub(super) range: Range<u64>,
@@ -42,7 +42,7 @@ impl PageInvalidation {
     }
 
     /// Returns when the kernel has none of the pages to be invalidated. READs in flight may cache more.
-    pub(crate) async fn invalidate(&self) {
+    pub async fn invalidate(&self) {
         if self.is_complete() {
             return;
         }

@@ -4,14 +4,14 @@ use std::sync::Arc;
 
 use fs_core::fs::tree_copy::Mappings;
 use fs_core::types::addr::InodeNo;
+use fuse::FuseNodeId;
 use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
 
 use super::{ALL, PageInvalidation, WRITEBACK_CONCURRENCY};
 use crate::coherence::cache::KernelCache;
-use crate::kernel::FuseNodeId;
 
-pub(crate) struct KernelMappings(pub(crate) Arc<KernelCache>);
+pub(crate) struct KernelMappings(pub Arc<KernelCache>);
 
 impl Mappings for KernelMappings {
     fn write_back<'a>(

@@ -40,6 +40,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
+use fuse::{Errno, FuseNodeId, requester};
 use futures_util::future::join_all;
 use futures_util::{FutureExt, StreamExt};
 
@@ -47,11 +48,10 @@ use super::cache::KernelCache;
 use super::probes::unless_killed;
 use super::table::{CacheTable, CachedInode};
 use super::timeouts::YIELD_MAX;
-use crate::kernel::{Errno, FuseNodeId, requester};
 pub(super) use file::CachedFile;
 pub(super) use invalidation::PageInvalidation;
 pub(super) use mappings::KernelMappings;
-pub(crate) use ranges::ALL;
+pub use ranges::ALL;
 use ranges::{pages_of, whole_pages_of};
 pub(super) use state::PageState;
 
@@ -110,7 +110,7 @@ impl KernelCache {
     }
 
     /// Records that the kernel is about to cache `range`. The caller holds the glock.
-    pub(crate) fn cache_pages(&self, node: FuseNodeId, range: Range<u64>) {
+    pub fn cache_pages(&self, node: FuseNodeId, range: Range<u64>) {
         self.table.lock().with_file(node, |file, is_frozen| {
             // A write brings only whole pages up to date. It keeps any other page that is not cached yet locked until
             // its reply, so an invalidation of that page can wait for one write after the other. A short wait is
@@ -127,7 +127,7 @@ impl KernelCache {
     }
 
     /// Whether the kernel may have a page of `range`.
-    pub(crate) fn has_cached(&self, node: FuseNodeId, range: &Range<u64>) -> bool {
+    pub fn has_cached(&self, node: FuseNodeId, range: &Range<u64>) -> bool {
         self.file_matches(node, |file| file.has_cached(range))
     }
 
@@ -159,7 +159,7 @@ impl KernelCache {
     }
 
     /// As `write_back_mappings`, for all files.
-    pub(crate) async fn write_back_all_mappings(self: &Arc<Self>) {
+    pub async fn write_back_all_mappings(self: &Arc<Self>) {
         let nodes = self.table.lock().select(|inode| inode.file.as_ref().is_some_and(|file| file.mappers > 0));
         let write_back = |node| self.write_back_mappings(node, &ALL);
         futures_util::stream::iter(nodes).for_each_concurrent(WRITEBACK_CONCURRENCY, write_back).await;
@@ -308,13 +308,13 @@ impl KernelCache {
     }
 
     /// Begins to invalidate the pages of each open file, because this node has no lease. OPEN waits for the lease.
-    pub(crate) fn begin_invalidating_open_files(self: &Arc<Self>) -> Vec<PageInvalidation> {
+    pub fn begin_invalidating_open_files(self: &Arc<Self>) -> Vec<PageInvalidation> {
         let nodes = self.table.lock().select(CachedInode::is_open);
         nodes.into_iter().map(|node| self.begin_invalidation(node, ALL, false)).collect()
     }
 
     /// Writes back and invalidates the pages of all open files. They stay uncached until the result is dropped.
-    pub(crate) async fn invalidate_open_files(self: &Arc<Self>) -> Vec<PageInvalidation> {
+    pub async fn invalidate_open_files(self: &Arc<Self>) -> Vec<PageInvalidation> {
         let invalidations = self.begin_invalidating_open_files();
         join_all(invalidations.iter().map(PageInvalidation::invalidate_after_reads)).await;
         invalidations

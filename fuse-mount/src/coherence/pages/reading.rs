@@ -6,13 +6,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use fs_core::glock::interrupt;
+use fuse::{Errno, FuseNodeId, requester};
 use tokio::sync::oneshot;
 
 use super::file::{CachedFile, ParkedRead};
 use super::ranges::overlap;
 use crate::coherence::cache::KernelCache;
 use crate::coherence::timeouts::{CacheTime, READ_MAX, YIELD_MAX};
-use crate::kernel::{Errno, FuseNodeId, requester};
 
 /// Longer than a READ's waits for `i_size`, each of which ends after `READ_MAX` with a result that a repetition lacks.
 const OVERDUE_AFTER: Duration = READ_MAX.saturating_mul(2);

@@ -10,6 +10,8 @@ use fs_core::fs::ReadData;
 use fs_core::ops::data::ReadKind;
 use fs_core::types::addr::InodeNo;
 use fs_core::types::attr::{Caller, WriteFlags};
+use fuse::requester::{self, AccessMode};
+use fuse::{Errno, FuseNodeId, Process, Reader};
 
 use super::invalidation::PageInvalidation;
 use super::ranges::ALL;
@@ -20,15 +22,13 @@ use crate::coherence::cache::{CacheMode, KernelCache};
 use crate::coherence::kernel::Destination;
 use crate::coherence::kernel_versions::MmapSupport;
 use crate::coherence::{CachePolicy, Coherence};
-use crate::kernel::requester::{self, AccessMode};
-use crate::kernel::{Errno, FuseNodeId, Process, Reader};
 
 fn unless_direct(kind: ReadKind) -> ReadKind {
     if requester::intent().is_direct { ReadKind::Direct } else { kind }
 }
 
 /// A change of a file's content that bypasses the page cache. Drop it just before the reply.
-pub(crate) struct Overwrite<'a> {
+pub struct Overwrite<'a> {
     coherence: &'a Coherence,
     node: FuseNodeId,
     privileges_dropped: u64,
@@ -50,7 +50,7 @@ impl Drop for Overwrite<'_> {
 impl Coherence {
     /// Waits for the background invalidation of the file's stale tail. Await this before a reply that carries a file's
     /// size, except in the request that set the size: the kernel holds back writeback during that one.
-    pub(crate) async fn await_tail(&self, node: FuseNodeId) -> Result<(), Errno> {
+    pub async fn await_tail(&self, node: FuseNodeId) -> Result<(), Errno> {
         match self.shared() {
             Some(cache) => cache.await_tail(node).await,
             None => Ok(()),
@@ -58,14 +58,14 @@ impl Coherence {
     }
 
     /// Await this between a truncation and its reply.
-    pub(crate) async fn after_truncation(&self, node: FuseNodeId, size: u64) {
+    pub async fn after_truncation(&self, node: FuseNodeId, size: u64) {
         if let Some(cache) = self.shared() {
             cache.drop_truncated_page(node, size).await;
         }
     }
 
     /// Serves READ.
-    pub(crate) async fn read(&self, ino: InodeNo, offset: u64, len: u32, reader: Reader) -> Result<ReadData, Errno> {
+    pub async fn read(&self, ino: InodeNo, offset: u64, len: u32, reader: Reader) -> Result<ReadData, Errno> {
         let Some(cache) = self.shared() else {
             let kind = unless_direct(ReadKind::Cached);
             return self.fs.read_with(ino, offset, len, kind, requester::atime()).await.map_err(Errno::from);
@@ -150,7 +150,7 @@ impl Coherence {
     }
 
     /// Has the kernel write back all dirty mappings, and waits for that. sync(2) may only have started the writeback.
-    pub(crate) async fn write_back_all_mappings(&self) {
+    pub async fn write_back_all_mappings(&self) {
         match (&self.policy, self.kernel.get()) {
             (CachePolicy::Shared(cache), _) => cache.write_back_all_mappings().await,
             (CachePolicy::Unshared(unshared), Some(kernel)) => unshared.write_back_all_mappings(&**kernel).await,
@@ -160,7 +160,7 @@ impl Coherence {
 
     /// Waits for the dirty mappings of a sync(2) that has sent no SYNCFS. A kernel that writes back copies of pages has
     /// queued them all. Its cache then stays, which matters because the periodic writeback of an anchor looks the same.
-    pub(crate) async fn await_synced_mappings(&self) {
+    pub async fn await_synced_mappings(&self) {
         let Some(kernel) = self.kernel.get() else { return };
         if !kernel.writes_back_copies() {
             return self.write_back_all_mappings().await;
@@ -177,7 +177,7 @@ impl Coherence {
     }
 
     /// Whether a mapping has changed the file. msync(2) arrives as fdatasync(2), and must make the new mtime durable.
-    pub(crate) fn has_writeback(&self, node: FuseNodeId) -> bool {
+    pub fn has_writeback(&self, node: FuseNodeId) -> bool {
         match &self.policy {
             CachePolicy::Unshared(unshared) => unshared.written_back.lock().contains(&node),
             CachePolicy::Shared(cache) => cache.has_writeback(node) && !mutant!(LoseMappedMtime),
@@ -185,19 +185,14 @@ impl Coherence {
     }
 
     /// Invalidates `range`, and keeps it out of the page cache until the result is dropped.
-    pub(crate) async fn exclude_pages(&self, node: FuseNodeId, range: Range<u64>) -> Option<PageInvalidation> {
+    pub async fn exclude_pages(&self, node: FuseNodeId, range: Range<u64>) -> Option<PageInvalidation> {
         let cache = self.shared().filter(|_| !mutant!(KeepOverwrittenPages))?;
         Some(cache.exclude(node, range).await)
     }
 
     /// Begins a request that may extend the file to `end`, and that changes `excluded` without going through the page
     /// cache.
-    pub(crate) async fn begin_overwrite(
-        &self,
-        node: FuseNodeId,
-        end: u64,
-        excluded: Option<Range<u64>>,
-    ) -> Overwrite<'_> {
+    pub async fn begin_overwrite(&self, node: FuseNodeId, end: u64, excluded: Option<Range<u64>>) -> Overwrite<'_> {
         // A write with `O_DIRECT` may be asynchronous, and then holds no inode lock.
         let lock = if requester::intent().is_direct { None } else { self.hold_inode_lock(node) };
         let mut update = None;
@@ -219,7 +214,7 @@ impl Coherence {
     }
 
     /// Serves WRITE.
-    pub(crate) async fn write(
+    pub async fn write(
         &self,
         ino: InodeNo,
         (offset, data): (u64, Vec<u8>),
@@ -282,7 +277,7 @@ impl Coherence {
     }
 
     /// Drops pages in the background, such as those of a write-through that fails without having been executed.
-    pub(crate) fn discard_pages(&self, node: FuseNodeId, range: &Range<u64>) {
+    pub fn discard_pages(&self, node: FuseNodeId, range: &Range<u64>) {
         if let Some(cache) = self.shared() {
             cache.discard_unwritten(node, range);
         }

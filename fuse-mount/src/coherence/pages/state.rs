@@ -3,7 +3,7 @@
 use std::collections::HashSet;
 use std::time::Duration;
 
-use crate::kernel::FuseNodeId;
+use fuse::FuseNodeId;
 
 #[derive(Debug, Default)]
 pub(crate) struct PageState {

@@ -3,11 +3,11 @@
 use std::io::{PipeReader, Read};
 use std::pin::pin;
 
+use fuse::Notifier;
 use futures_util::poll;
 
 use super::*;
 use crate::coherence::{CacheMode, Linux, Uptime};
-use crate::kernel::Notifier;
 
 const PAGE: u64 = 1 << 16;
 const FILE: FuseNodeId = FuseNodeId(7);

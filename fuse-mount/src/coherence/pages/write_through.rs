@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use fs_core::types::attr::Timestamp;
+use fuse::{FuseNodeId, requester};
 
 use super::STUCK_AFTER;
 use super::file::{CachedFile, Refills};
@@ -19,7 +20,6 @@ use crate::coherence::attributes::CachedAttributes;
 use crate::coherence::cache::KernelCache;
 use crate::coherence::kernel_versions::MmapSupport;
 use crate::coherence::timeouts::YIELD_MAX;
-use crate::kernel::{FuseNodeId, requester};
 
 /// Reading this much again costs about as much as one GETATTR.
 const BYTES_PER_REPEAT: u64 = 64 << 10;

@@ -4,9 +4,10 @@
 use std::ops::Range;
 use std::sync::Arc;
 
+use fuse::requester;
+
 use super::ranges::{RangeSuperset, overlap};
 use crate::coherence::kernel::Shrinker;
-use crate::kernel::requester;
 
 /// Further parts are merged into one, whose shrinker is unknown.
 const SHRINKING_MAX: usize = 64;

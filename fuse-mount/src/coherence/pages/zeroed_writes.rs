@@ -17,6 +17,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use fuse::{Errno, FuseNodeId, requester};
+
 use super::STUCK_AFTER;
 use super::ranges::pages_of;
 use super::zeroed_parts::Zeroings;
@@ -24,7 +26,6 @@ use crate::coherence::Coherence;
 use crate::coherence::cache::{KernelCache, POLL};
 use crate::coherence::dentries::Observations;
 use crate::coherence::kernel::{Action, MountProbe, Shrinker, ThreadState};
-use crate::kernel::{Errno, FuseNodeId, requester};
 
 /// How long a reply waits for a probe to reach the inode lock. That takes well under a millisecond on an idle machine;
 /// this leaves room for an overloaded one.
@@ -34,7 +35,7 @@ const PROBES_MAX: usize = 4;
 
 /// A request whose thread holds the kernel's inode lock until the reply. Dropping this settles the file's zeroings.
 #[derive(Debug)]
-pub(crate) struct InodeLockHolder<'a>(&'a KernelCache, FuseNodeId);
+pub struct InodeLockHolder<'a>(&'a KernelCache, FuseNodeId);
 
 impl Drop for InodeLockHolder<'_> {
     fn drop(&mut self) {
@@ -60,7 +61,7 @@ fn may_be_zeroed(offset: u64, data: &[u8], part: &Range<u64>) -> bool {
 
 impl Coherence {
     /// Begins a request that the kernel sends with the inode lock held. Drop the result just before the reply.
-    pub(crate) fn hold_inode_lock(&self, node: FuseNodeId) -> Option<InodeLockHolder<'_>> {
+    pub fn hold_inode_lock(&self, node: FuseNodeId) -> Option<InodeLockHolder<'_>> {
         let cache = self.shared().filter(|_| self.may_write_through())?;
         if !cache.file_matches(node, |file| file.mappers > 0) {
             return None;

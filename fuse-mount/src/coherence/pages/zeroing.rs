@@ -15,13 +15,13 @@ use std::time::Duration;
 
 use fs_core::fs::Fs;
 use fs_core::types::addr::InodeNo;
+use fuse::{Errno, FuseNodeId};
 
 use super::STUCK_AFTER;
 use super::ranges::{overlap, pages_of};
 use crate::coherence::cache::KernelCache;
 use crate::coherence::kernel::Action;
 use crate::coherence::timeouts::{READ_MAX, YIELD_MAX};
-use crate::kernel::{Errno, FuseNodeId};
 
 /// How long a READ waits for a probe that does not block, on an overloaded machine.
 const SLOW_PROBE_MAX: Duration = Duration::from_secs(5);

@@ -12,10 +12,9 @@
 
 use std::collections::{BTreeMap, HashMap};
 
+use fuse::{AdvisoryLock, FuseNodeId, LockKind};
 use zerocopy::little_endian::U64;
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
-
-use crate::kernel::{AdvisoryLock, FuseNodeId, LockKind};
 
 /// The limit on the entries of all epochs together. Beyond it, the oldest epoch is forgotten.
 const USES_MAX: usize = 65_536;

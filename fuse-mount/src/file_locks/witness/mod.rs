@@ -18,6 +18,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use dlm::{Class, Mode, Output};
+use fuse::{AdvisoryLock, Errno, FuseNodeId, LockKind};
 use futures_util::future::try_join_all;
 use history::{LockUse, LockUses, NO_LATER_USE, QUERY_USES_MAX, UseHistory};
 use node::runtime::Gate;
@@ -26,7 +27,6 @@ use node::runtime::platform::Clock;
 use parking_lot::Mutex;
 
 use super::signalling::{Glimpse, SignallingLocks, resource_of};
-use crate::kernel::{AdvisoryLock, Errno, FuseNodeId, LockKind};
 
 const WITNESS: Class = Class(20);
 const QUERY: Class = Class(21);
@@ -38,15 +38,15 @@ const FETCH_MAX: Duration = Duration::from_secs(5);
 
 /// The membership in an epoch in which this node held its file locks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct MembershipSnapshot {
-    pub(crate) epoch: u64,
+pub struct MembershipSnapshot {
+    pub epoch: u64,
     /// The number of incarnations that the cluster has admitted.
-    pub(crate) admissions: u64,
+    pub admissions: u64,
     /// The number of other members.
-    pub(crate) peers: u64,
+    pub peers: u64,
 }
 
-pub(crate) struct Witness {
+pub struct Witness {
     member: Member,
     gate: Arc<Gate>,
     clock: Arc<dyn Clock>,
@@ -72,16 +72,16 @@ impl Witness {
     }
 
     /// See [`SignallingLocks::on_event`].
-    pub(crate) fn on_event(&self, event: &Output) -> bool {
+    pub fn on_event(&self, event: &Output) -> bool {
         self.locks.on_event(event)
     }
 
-    pub(crate) fn close(&self) {
+    pub fn close(&self) {
         self.locks.close();
     }
 
     /// Records the use of a lock. Called before the program learns that it has the lock.
-    pub(crate) fn record_use(&self, node: FuseNodeId, lock: AdvisoryLock) {
+    pub fn record_use(&self, node: FuseNodeId, lock: AdvisoryLock) {
         if lock.kind == LockKind::Unlock {
             return;
         }
@@ -90,7 +90,7 @@ impl Witness {
     }
 
     /// Runs an F_GETLK. A free range counts as a use, because programs such as QEMU exclude each other by tests.
-    pub(crate) async fn test(
+    pub async fn test(
         &self,
         (node, lock): (FuseNodeId, AdvisoryLock),
         test: impl Future<Output = Result<Option<AdvisoryLock>, Errno>>,
@@ -105,7 +105,7 @@ impl Witness {
     }
 
     /// Replies to the queries of peers, until the node leaves.
-    pub(crate) async fn serve_queries(self: Arc<Self>) -> Option<()> {
+    pub async fn serve_queries(self: Arc<Self>) -> Option<()> {
         loop {
             let local_node = self.locks.local_node()?;
             let mut guard = self.locks.acquire(resource_of(WITNESS, local_node), Mode::Exclusive, false).await?;
@@ -127,7 +127,7 @@ impl Witness {
     }
 
     /// The current membership and the peers. `None`: this node is not a member, or has no valid lease.
-    pub(crate) fn membership_snapshot(&self) -> Option<(MembershipSnapshot, Vec<dlm::NodeId>)> {
+    pub fn membership_snapshot(&self) -> Option<(MembershipSnapshot, Vec<dlm::NodeId>)> {
         let snapshot = self.member.inspect(|node| {
             let epoch = node.membership().epoch();
             let local_node = node.membership().member()?;
@@ -150,7 +150,7 @@ impl Witness {
     ///
     /// # Errors
     /// The reason why that cannot be known.
-    pub(crate) async fn contested(
+    pub async fn contested(
         &self,
         before: MembershipSnapshot,
         locks: impl Iterator<Item = (FuseNodeId, AdvisoryLock)>,

@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
+use fuse::FuseNodeId;
 use parking_lot::RwLock;
 
 use super::{Ledger, LedgerRecord, LedgerTable};
-use crate::kernel::FuseNodeId;
 
 /// The words of a record. The target of a negative dentry is 0.
 const PARENT: usize = 0;
@@ -15,14 +15,14 @@ const NAME: usize = 3;
 
 /// One daemon's access to the dentries of a ledger.
 #[derive(Debug)]
-pub(crate) struct DentryStore {
+pub struct DentryStore {
     ledger: Arc<Ledger>,
     is_closed: RwLock<bool>,
 }
 
 /// A dentry in the ledger. Dropping it frees its record, unless the store is closed.
 #[derive(Debug)]
-pub(crate) struct StoredDentry {
+pub struct StoredDentry {
     store: Arc<DentryStore>,
     table: LedgerTable,
     record: LedgerRecord,
@@ -30,7 +30,7 @@ pub(crate) struct StoredDentry {
 
 impl DentryStore {
     /// Opens the store, and returns it with the dentries of earlier daemons.
-    pub(crate) fn open(ledger: &Arc<Ledger>) -> (Arc<Self>, Vec<StoredDentry>) {
+    pub fn open(ledger: &Arc<Ledger>) -> (Arc<Self>, Vec<StoredDentry>) {
         let store = Arc::new(Self { ledger: Arc::clone(ledger), is_closed: RwLock::new(false) });
         let mut dentries = Vec::new();
         for table in [LedgerTable::Dentries, LedgerTable::WideDentries] {
@@ -41,17 +41,17 @@ impl DentryStore {
     }
 
     /// Leaves all records to the next daemon.
-    pub(crate) fn close(&self) {
+    pub fn close(&self) {
         *self.is_closed.write() = true;
     }
 
-    pub(crate) fn count(self: &Arc<Self>) -> usize {
+    pub fn count(self: &Arc<Self>) -> usize {
         Arc::strong_count(self) - 1
     }
 
     /// Records a dentry. `target` is its inode and generation, or `None` for a negative one. Returns `None` if the
     /// store is closed.
-    pub(crate) fn insert(
+    pub fn insert(
         self: &Arc<Self>,
         (parent, name): (FuseNodeId, &[u8]),
         target: Option<(FuseNodeId, u64)>,
@@ -73,26 +73,26 @@ impl DentryStore {
 }
 
 impl StoredDentry {
-    pub(crate) fn parent(&self) -> FuseNodeId {
+    pub fn parent(&self) -> FuseNodeId {
         FuseNodeId(self.record.get(PARENT))
     }
 
-    pub(crate) fn name(&self) -> Vec<u8> {
+    pub fn name(&self) -> Vec<u8> {
         self.record.bytes(NAME)
     }
 
     /// The inode and its generation; `None` for a negative dentry.
-    pub(crate) fn target(&self) -> Option<(FuseNodeId, u64)> {
+    pub fn target(&self) -> Option<(FuseNodeId, u64)> {
         Some((FuseNodeId(self.record.get(TARGET)), self.record.get(GENERATION))).filter(|(node, _)| node.0 != 0)
     }
 
     /// Sets a target that no directory entry has, so that a later comparison finds the dentry stale.
-    pub(crate) fn mark_stale(&self) {
+    pub fn mark_stale(&self) {
         self.record.set(TARGET, u64::MAX);
     }
 
     /// Records another dentry with the same target.
-    pub(crate) fn copy_to(&self, name: (FuseNodeId, &[u8])) -> Option<Arc<Self>> {
+    pub fn copy_to(&self, name: (FuseNodeId, &[u8])) -> Option<Arc<Self>> {
         self.store.insert(name, self.target())
     }
 }

@@ -33,7 +33,7 @@ use rustix::fs::{MemfdFlags, Mode, OFlags, memfd_create};
 use rustix::mm::{MapFlags, ProtFlags};
 use rustix::mount::{FsMountFlags, FsOpenFlags, MountAttrFlags, fsconfig_create, fsmount, fsopen};
 
-pub(crate) use dentries::{DentryStore, StoredDentry};
+pub use dentries::{DentryStore, StoredDentry};
 pub(super) use requests::{RequestSlot, state};
 
 const CHUNK_BYTES: usize = 256 << 10;
@@ -44,7 +44,7 @@ const DESCRIPTION_MAX_BYTES: usize = 64 << 10;
 
 /// The words of the header. Their order is part of the layout.
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum HeaderField {
+pub enum HeaderField {
     Version,
     /// The PID of the daemon that serves the connection.
     Owner,
@@ -207,7 +207,7 @@ impl LedgerRecord {
 
 /// One process's view of a ledger.
 #[derive(Debug)]
-pub(crate) struct Ledger {
+pub struct Ledger {
     file: File,
     /// Requests that do not fit into a slot, and the restart note.
     spill: File,
@@ -225,15 +225,15 @@ struct Pools {
 impl Ledger {
     /// The version number of the fields from [`HeaderField::ExtendedUntil`] on and of the tables of locks, subjects and
     /// processes. A release that maintains them lists this number among its ledger versions.
-    pub(crate) const EXTENSION: u64 = control::LEDGER_VERSIONS[1];
+    pub const EXTENSION: u64 = control::LEDGER_VERSIONS[1];
     /// The same for the tables of dentries. They must be empty before a release without this number takes over.
-    pub(crate) const DENTRIES: u64 = control::LEDGER_VERSIONS[2];
+    pub const DENTRIES: u64 = control::LEDGER_VERSIONS[2];
 
     /// An empty ledger, owned by this process.
     ///
     /// # Errors
     /// Those of memfd_create(2) and mmap(2).
-    pub(crate) fn create() -> io::Result<Self> {
+    pub fn create() -> io::Result<Self> {
         let create = |name| memfd_create(name, MemfdFlags::CLOEXEC).map(File::from);
         Self::create_in([create("lunfs-ledger")?, create("lunfs-spill")?])
     }
@@ -243,7 +243,7 @@ impl Ledger {
     ///
     /// # Errors
     /// As [`Ledger::create`].
-    pub(crate) fn create_unswappable() -> io::Result<Self> {
+    pub fn create_unswappable() -> io::Result<Self> {
         files_in_ramfs().and_then(Self::create_in).or_else(|error| {
             tracing::warn!(%error, "cannot mount a ramfs; the data of requests that wait for a new daemon can reach swap");
             Self::create()
@@ -262,7 +262,7 @@ impl Ledger {
     ///
     /// # Errors
     /// Those of mmap(2); `Unsupported` for another version.
-    pub(crate) fn open([file, spill]: [File; 2]) -> io::Result<Self> {
+    pub fn open([file, spill]: [File; 2]) -> io::Result<Self> {
         let ledger = Self { header: map_chunk(&file, 0)?, file, spill, pools: Mutex::default() };
         match ledger.get(HeaderField::Version) {
             VERSION => Ok(ledger),
@@ -277,7 +277,7 @@ impl Ledger {
     ///
     /// # Errors
     /// Those of mmap(2).
-    pub(crate) fn map_new_chunks(&self) -> io::Result<()> {
+    pub fn map_new_chunks(&self) -> io::Result<()> {
         let mut pools = self.pools.lock();
         let count = usize::try_from(self.file.metadata()?.len()).map_err(io::Error::other)? / CHUNK_BYTES;
         for index in pools.chunks.len() + 1..count {
@@ -291,7 +291,7 @@ impl Ledger {
     ///
     /// # Errors
     /// Those of mmap(2).
-    pub(crate) fn reload(&self) -> io::Result<()> {
+    pub fn reload(&self) -> io::Result<()> {
         self.map_new_chunks()?;
         let mut pools = self.pools.lock();
         pools.free = LedgerTable::ALL.map(|table| {
@@ -317,12 +317,12 @@ impl Ledger {
     }
 
     /// Whether the previous daemon has maintained the [`Ledger::EXTENSION`].
-    pub(crate) fn is_extended(&self) -> bool {
+    pub fn is_extended(&self) -> bool {
         self.get(HeaderField::ExtendedUntil) > self.get(HeaderField::Incarnation)
     }
 
     /// Makes this process the next daemon. Discards the extension if an older release has not maintained it.
-    pub(crate) fn begin_incarnation(&self) {
+    pub fn begin_incarnation(&self) {
         if !self.is_extended() {
             for table in [LedgerTable::Locks, LedgerTable::Subjects, LedgerTable::Processes] {
                 for record in self.records(table) {
@@ -342,22 +342,22 @@ impl Ledger {
     ///
     /// # Errors
     /// Those of open(2).
-    pub(crate) fn for_child(&self) -> io::Result<[OwnedFd; 2]> {
+    pub fn for_child(&self) -> io::Result<[OwnedFd; 2]> {
         let reopen =
             |file: &File| rustix::fs::open(format!("/proc/self/fd/{}", file.as_raw_fd()), OFlags::RDWR, Mode::empty());
         Ok([reopen(&self.file)?, reopen(&self.spill)?])
     }
 
-    pub(crate) fn get(&self, field: HeaderField) -> u64 {
+    pub fn get(&self, field: HeaderField) -> u64 {
         self.header.get(field as usize)
     }
 
-    pub(crate) fn set(&self, field: HeaderField, value: u64) {
+    pub fn set(&self, field: HeaderField, value: u64) {
         self.header.set(field as usize, value);
     }
 
     /// A random number that identifies the ledger, and thus one mount with all its daemons, in the fault table.
-    pub(crate) fn id(&self) -> u64 {
+    pub fn id(&self) -> u64 {
         if self.get(HeaderField::Id) == 0 {
             self.set(HeaderField::Id, RandomState::new().hash_one(()).max(1));
         }
@@ -365,16 +365,16 @@ impl Ledger {
     }
 
     /// Whether every record is in shared memory, so that another process can continue the connection.
-    pub(crate) fn is_complete(&self) -> bool {
+    pub fn is_complete(&self) -> bool {
         self.get(HeaderField::IsIncomplete) == 0
     }
 
     /// The mount's record of its durable state, by which the next daemon checks the continuity of the disk.
-    pub(crate) fn durable(&self) -> Option<Durable> {
+    pub fn durable(&self) -> Option<Durable> {
         Durable::from_words(std::array::from_fn(|word| self.header.get(HeaderField::Durable as usize + word)))
     }
 
-    pub(crate) fn set_durable(&self, durable: Durable) {
+    pub fn set_durable(&self, durable: Durable) {
         let words = durable.to_words();
         let first = HeaderField::Durable as usize;
         // Words 0 and 3 are the keys of two groups, and word 0 covers both. A key is cleared before its group is
@@ -390,7 +390,7 @@ impl Ledger {
     }
 
     /// Raises a field to at least `value`.
-    pub(crate) fn raise(&self, field: HeaderField, value: u64) {
+    pub fn raise(&self, field: HeaderField, value: u64) {
         if let Some(word) = self.header.0.get(field as usize) {
             word.fetch_max(value, Ordering::AcqRel);
         }
@@ -400,7 +400,7 @@ impl Ledger {
     ///
     /// # Errors
     /// Those of write(2); `InvalidInput` for more than 64 KiB.
-    pub(crate) fn set_description(&self, description: &[u8]) -> io::Result<()> {
+    pub fn set_description(&self, description: &[u8]) -> io::Result<()> {
         if description.len() > DESCRIPTION_MAX_BYTES {
             return Err(io::ErrorKind::InvalidInput.into());
         }
@@ -411,7 +411,7 @@ impl Ledger {
 
     /// # Errors
     /// Those of read(2).
-    pub(crate) fn description(&self) -> io::Result<Vec<u8>> {
+    pub fn description(&self) -> io::Result<Vec<u8>> {
         read(&self.file, DESCRIPTION_AT, self.get(HeaderField::DescriptionBytes))
     }
 
@@ -419,14 +419,14 @@ impl Ledger {
     ///
     /// # Errors
     /// Those of write(2).
-    pub(crate) fn leave_note(&self, note: &[u8]) -> io::Result<()> {
+    pub fn leave_note(&self, note: &[u8]) -> io::Result<()> {
         self.set(HeaderField::NoteAt, self.spill(note)?);
         self.set(HeaderField::NoteBytes, note.len() as u64);
         Ok(())
     }
 
     /// The note of the previous daemon, if it has exited for a restart.
-    pub(crate) fn note(&self) -> Option<Vec<u8>> {
+    pub fn note(&self) -> Option<Vec<u8>> {
         read(&self.spill, self.get(HeaderField::NoteAt), self.get(HeaderField::NoteBytes))
             .ok()
             .filter(|note| !note.is_empty())

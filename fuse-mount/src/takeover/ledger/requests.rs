@@ -6,11 +6,12 @@
 use std::io;
 use std::sync::atomic::AtomicU64;
 
+use fuse::native::Opcode;
+use fuse::native::abi::requests::{BatchForgetIn, InHeader};
+use fuse::native::intercept::Receipt;
+use fuse::{Errno, FuseNodeId};
+
 use super::{Ledger, LedgerRecord, LedgerTable};
-use crate::kernel::native::Opcode;
-use crate::kernel::native::abi::requests::{BatchForgetIn, InHeader};
-use crate::kernel::native::intercept::Receipt;
-use crate::kernel::{Errno, FuseNodeId};
 
 pub(super) const SLOT_WORDS: usize = 64;
 const STATE: usize = 0;
@@ -184,7 +185,7 @@ impl Ledger {
     }
 
     /// The ID of the latest request, or 0.
-    pub(crate) fn last_request(&self) -> u64 {
+    pub fn last_request(&self) -> u64 {
         self.requests().last().map_or(0, |slot| slot.unique())
     }
 

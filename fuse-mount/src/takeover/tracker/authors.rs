@@ -2,7 +2,8 @@
 
 use std::collections::HashSet;
 
-use crate::kernel::FuseNodeId;
+use fuse::FuseNodeId;
+
 use crate::programs::{Author, ProgramId};
 use crate::takeover::ledger::{Ledger, LedgerRecord, LedgerTable};
 

@@ -7,10 +7,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use fs_core::glock::calls::{CallRecord, CallWords};
+use fuse::native::abi::requests::{InHeader, WriteIn};
+use fuse::native::intercept::ChangeWatch;
 
 use super::{IntakeMode, Tracker};
-use crate::kernel::native::abi::requests::{InHeader, WriteIn};
-use crate::kernel::native::intercept::ChangeWatch;
 use crate::takeover::ledger::{Ledger, LedgerRecord, LedgerTable, RequestSlot, state};
 
 /// A record has the ID of its request, the call, and the data of a WRITE.

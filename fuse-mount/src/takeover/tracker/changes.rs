@@ -5,10 +5,10 @@ use std::collections::hash_map::Entry;
 use std::sync::Arc;
 
 use fs_core::types::fast::HashMap;
+use fuse::FuseNodeId;
 
 use super::authors;
 use super::subject::{ENTRY, LOST_CHANGES, LOST_LOCKS, LossSubject, PENDING, REMOVED, UNREPORTED, hash};
-use crate::kernel::FuseNodeId;
 use crate::programs::{Author, ProgramId};
 use crate::takeover::UnsyncedState;
 use crate::takeover::ledger::{Ledger, LedgerRecord, LedgerTable};

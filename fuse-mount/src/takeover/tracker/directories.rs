@@ -2,9 +2,10 @@
 
 use std::sync::Arc;
 
+use fuse::FuseNodeId;
+
 use super::Tracker;
 use super::inodes::untagged;
-use crate::kernel::FuseNodeId;
 use crate::programs::Author;
 use crate::takeover::{DirectoryWatch, InheritedDirectory, OpenDirectory, OpenStyle};
 
@@ -52,20 +53,20 @@ impl Tracker {
         Some(DirectoryOpening { watch, ticket, shows_listing: false, handle: std::sync::OnceLock::new() })
     }
 
-    pub(crate) fn author_of(&self, thread: u32) -> Author {
+    pub fn author_of(&self, thread: u32) -> Author {
         self.authors.of(&*self.host.processes, thread, self.now())
     }
 
     /// The descriptions of directories that earlier daemons have opened. If a daemon has died while it replied to an
     /// OPENDIR, only `is_open` can tell whether the kernel got that reply.
-    pub(crate) fn inherited_directories(&self, is_open: impl FnMut(FuseNodeId) -> bool) -> Vec<InheritedDirectory> {
+    pub fn inherited_directories(&self, is_open: impl FnMut(FuseNodeId) -> bool) -> Vec<InheritedDirectory> {
         let inodes = self.inodes.lock();
         inodes.confirm_directories(is_open);
         inodes.open_directories()
     }
 
     /// Begins a refusal for a lost flock(2) lock on the directory `id`. Call it before [`Tracker::enforce`].
-    pub(crate) fn lose_directory_lock(&self, id: FuseNodeId) {
+    pub fn lose_directory_lock(&self, id: FuseNodeId) {
         self.inodes.lock().lose_directory_lock(id);
     }
 }

@@ -1,11 +1,12 @@
 //! Determines which inodes, handles and entries a request uses and changes, and whether the next daemon may repeat it.
 
+use fuse::ioctl::is_change as is_change_ioctl;
+use fuse::native::abi::flags::write;
+use fuse::native::abi::requests::WriteIn;
+use fuse::native::{FuseRequest, Opcode, RequestHeader};
+use fuse::{Errno, FuseNodeId};
+
 use super::inodes::untagged;
-use crate::kernel::ioctl::is_change as is_change_ioctl;
-use crate::kernel::native::abi::flags::write;
-use crate::kernel::native::abi::requests::WriteIn;
-use crate::kernel::native::{FuseRequest, Opcode, RequestHeader};
-use crate::kernel::{Errno, FuseNodeId};
 use crate::takeover::ledger::{RequestSlot, state};
 
 /// The inodes that a request uses, those that it changes, and its handles.

@@ -49,7 +49,7 @@ impl Tracker {
     }
 
     /// Keeps the list of the holders' processes current, in a task that ends with their descriptions.
-    pub(crate) fn follow_holders(self: &Arc<Self>) {
+    pub fn follow_holders(self: &Arc<Self>) {
         let mut report = self.holders.lock();
         if report.is_followed || self.inodes.lock().revoked_files().is_empty() {
             return;

@@ -9,14 +9,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use fs_core::types::fast::{HashMap, make_room, shrink};
+use fuse::native::Opcode;
+use fuse::{AdvisoryLock, Errno, FuseNodeId, LockKind};
 
 use super::authors;
 use super::changes::Changes;
 use super::locks::{self, RecordedLocks};
 use super::losses::Losses;
 use super::subject::{LossSubject, PENDING};
-use crate::kernel::native::Opcode;
-use crate::kernel::{AdvisoryLock, Errno, FuseNodeId, LockKind};
 use crate::programs::Author;
 use crate::takeover::ledger::{HeaderField, Ledger, LedgerRecord, LedgerTable, RequestSlot, state};
 use crate::takeover::{DIRECTORY_LOCK, GrantedLock, InheritedInode, UnsyncedState};
@@ -174,14 +174,14 @@ fn may_be_open_unseen(ledger: &Ledger, inode: LedgerRecord) -> bool {
 }
 
 /// The node IDs in a ledger.
-pub(crate) struct ListedInodes {
+pub struct ListedInodes {
     /// All inodes that the kernel references.
-    pub(crate) all: Vec<FuseNodeId>,
+    pub all: Vec<FuseNodeId>,
     /// The inodes with an open file, in ascending order.
-    pub(crate) open: Vec<FuseNodeId>,
+    pub open: Vec<FuseNodeId>,
 }
 
-pub(crate) fn listed_inodes(ledger: &Ledger) -> ListedInodes {
+pub fn listed_inodes(ledger: &Ledger) -> ListedInodes {
     let mut open: BTreeSet<u64> = ledger.records(LedgerTable::Handles).iter().map(|record| record.get(NODE)).collect();
     let inodes = ledger.records(LedgerTable::Inodes);
     open.extend(inodes.iter().filter(|it| may_be_open_unseen(ledger, **it)).map(|it| it.get(ID)));
@@ -191,7 +191,7 @@ pub(crate) fn listed_inodes(ledger: &Ledger) -> ListedInodes {
 
 impl Ledger {
     /// The listed inodes that the kernel has evicted, according to the deferred requests.
-    pub(crate) fn forgotten(&self) -> HashSet<FuseNodeId> {
+    pub fn forgotten(&self) -> HashSet<FuseNodeId> {
         let mut counts = HashMap::<u64, u64>::default();
         for slot in self.requests().into_iter().filter(|slot| slot.has(state::DEFERRED)) {
             for [id, count] in self.forgets(slot) {
@@ -204,7 +204,7 @@ impl Ledger {
     }
 
     /// The IDs of the requests in flight for which the kernel may have locked pages, or a name in `directory`.
-    pub(crate) fn locking_requests(&self, directory: FuseNodeId) -> Vec<u64> {
+    pub fn locking_requests(&self, directory: FuseNodeId) -> Vec<u64> {
         let is_locking = |slot: &RequestSlot| {
             slot.locks_pages()
                 || slot.is_writeback()
@@ -223,7 +223,7 @@ impl Ledger {
 
     /// The recorded file locks, except those of files that have lost changes: other nodes must be able to recover such
     /// a file. `is_synced`: the daemon has written all changes.
-    pub(crate) fn granted(&self, is_synced: bool) -> Vec<GrantedLock> {
+    pub fn granted(&self, is_synced: bool) -> Vec<GrantedLock> {
         let gone = if is_synced { STALE } else { STALE | NEW };
         let inodes = self.records(LedgerTable::Inodes).into_iter().filter(|it| it.get(FLAGS) & gone == 0);
         let generations: HashMap<u64, u64> = inodes.map(|it| (it.get(ID), it.get(GENERATION))).collect();
@@ -346,7 +346,7 @@ impl Inodes {
         id
     }
 
-    /// Counts a [placeholder](crate::kernel::Entry::placeholder), and returns its node ID. `None`: the kernel does not
+    /// Counts a [placeholder](fuse::Entry::placeholder), and returns its node ID. `None`: the kernel does not
     /// have that file.
     pub(super) fn bind_placeholder(&mut self, node: FuseNodeId, generation: u64) -> Option<FuseNodeId> {
         let id = self.id_of(node)?;

@@ -4,11 +4,12 @@ use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use fuse::FuseNodeId;
+use fuse::native::intercept::{InterceptedRequest, Interceptor, Receipt, RequestExecutor};
+use fuse::native::{Buffer, FuseRequest, Negotiated, Opcode, RequestHeader, SessionFlow, StoppableThreads};
+
 use super::request::TrackedRequest;
 use super::{IntakeMode, Tracker, untagged};
-use crate::kernel::FuseNodeId;
-use crate::kernel::native::intercept::{InterceptedRequest, Interceptor, Receipt, RequestExecutor};
-use crate::kernel::native::{Buffer, FuseRequest, Negotiated, Opcode, RequestHeader, SessionFlow, StoppableThreads};
 use crate::takeover::ledger::{HeaderField, RequestSlot, state};
 use crate::takeover::suspects;
 

@@ -6,7 +6,8 @@
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::Arc;
 
-use crate::kernel::{AdvisoryLock, FuseNodeId, LockKind};
+use fuse::{AdvisoryLock, FuseNodeId, LockKind};
+
 use crate::takeover::DIRECTORY_LOCK;
 use crate::takeover::ledger::{Ledger, LedgerRecord, LedgerTable};
 

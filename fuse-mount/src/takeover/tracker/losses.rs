@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::time::SystemTime;
 
 use control::loss::{Loss, LostFile, LostInode};
+use fuse::FuseNodeId;
 
 use super::subject::{ENFORCED, ENTRY, LOST_CHANGES, LOST_LOCKS, LossSubject, hash};
-use crate::kernel::FuseNodeId;
 use crate::takeover::ledger::{HeaderField, Ledger};
 
 /// Value of [`HeaderField::Refusal`]: the refused programs have yet to be found.

@@ -20,12 +20,12 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use fuse::{AdvisoryLock, FuseNodeId, LockKind};
 use futures_util::future::{BoxFuture, join_all};
 
 use super::Tracker;
 use super::inodes::{Inodes, untagged};
 use super::refusal::BLOCKED_MAX;
-use crate::kernel::{AdvisoryLock, FuseNodeId, LockKind};
 use crate::programs::Author;
 
 /// How long a decision waits for `/proc`, which may in turn wait for a READ of the file.
@@ -64,7 +64,7 @@ impl MappingRecovery {
 
 impl Tracker {
     /// Handles the failure of a peer after `epoch`, before any of its glocks is granted to another node.
-    pub(crate) fn on_peer_failed(self: &Arc<Self>, epoch: u64) {
+    pub fn on_peer_failed(self: &Arc<Self>, epoch: u64) {
         let inodes = self.inodes.lock();
         let locked = inodes.locked_files();
         let mut recovery = self.mapping_recovery.lock();
@@ -93,7 +93,7 @@ impl Tracker {
     }
 
     /// Starts the last part of the recovery window, once all failed nodes have been recovered.
-    pub(crate) fn on_peers_recovered(&self) {
+    pub fn on_peers_recovered(&self) {
         let mut recovery = self.mapping_recovery.lock();
         recovery.until = recovery.until.min(self.now() + WINDOW_AFTER_RECOVERY);
     }

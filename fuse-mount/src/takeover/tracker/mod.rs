@@ -26,6 +26,9 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use calls::Calls;
+use fuse::native::intercept::{Interceptor, RequestExecutor};
+use fuse::native::{Opcode, StoppableThreads};
+use fuse::{AdvisoryLock, Errno, FuseNodeId};
 use futures_util::StreamExt;
 use holders::HolderReport;
 use inodes::{Adoption, Inodes, untagged};
@@ -33,14 +36,11 @@ use parking_lot::{Mutex, RecursiveRwLock};
 use tokio::sync::{Notify, watch};
 
 use super::ledger::{HeaderField, Ledger, RequestSlot, state};
-use crate::kernel::native::intercept::{Interceptor, RequestExecutor};
-use crate::kernel::native::{Opcode, StoppableThreads};
-use crate::kernel::{AdvisoryLock, Errno, FuseNodeId};
 use crate::programs::processes::DeviceNumber;
 use crate::programs::{Authors, ThreadCache};
 use crate::takeover::{DirectoryWatch, PeerLosses, SurvivorLocks, TrackedService, TrackerHost};
 pub(super) use inodes::{has_unsynced, mark_unwritten};
-pub(crate) use inodes::{inventory::Inventory, listed_inodes, unsettled::unsettled_loss};
+pub use inodes::{inventory::Inventory, listed_inodes, unsettled::unsettled_loss};
 use mappings::MappingRecovery;
 use refused::RefusedPrograms;
 
@@ -69,10 +69,10 @@ enum IntakeMode {
 }
 
 /// Maintains the ledger in the daemon.
-pub(crate) struct Tracker {
+pub struct Tracker {
     pub(super) ledger: Arc<Ledger>,
     service: Arc<dyn TrackedService>,
-    pub(crate) host: TrackerHost,
+    pub host: TrackerHost,
     inodes: Mutex<Inodes>,
     calls: Mutex<Calls>,
     /// Read-locked while a request changes the ledger or replies.
@@ -96,13 +96,13 @@ pub(crate) struct Tracker {
     /// Locked before `inodes`.
     holders: Mutex<HolderReport>,
     /// With `on_loss=continue`, a peer's failure refuses no holder.
-    pub(crate) admits_holders: AtomicBool,
+    pub admits_holders: AtomicBool,
     /// Set if the node has peers, with the device of the mount.
-    pub(crate) peers: OnceLock<(Box<dyn SurvivorLocks>, DeviceNumber)>,
+    pub peers: OnceLock<(Box<dyn SurvivorLocks>, DeviceNumber)>,
     /// Set if the node can ask its peers.
-    pub(crate) peer_losses: OnceLock<Arc<dyn PeerLosses>>,
+    pub peer_losses: OnceLock<Arc<dyn PeerLosses>>,
     /// Set if flock(2) on a directory applies across nodes.
-    pub(crate) directory_watch: OnceLock<Arc<dyn DirectoryWatch>>,
+    pub directory_watch: OnceLock<Arc<dyn DirectoryWatch>>,
     authors: Authors,
     refused: RefusedPrograms,
     /// The inodes with a lost change that this daemon has found, and whose authors are not among the refused processes.
@@ -120,18 +120,13 @@ impl std::fmt::Debug for Tracker {
 
 impl Tracker {
     /// The tracker of a new connection.
-    pub(crate) fn new(ledger: Arc<Ledger>, service: Arc<dyn TrackedService>, host: TrackerHost) -> Self {
+    pub fn new(ledger: Arc<Ledger>, service: Arc<dyn TrackedService>, host: TrackerHost) -> Self {
         Self::load(ledger, service, host, true)
     }
 
     /// Continues a connection that no other process reads. `is_synced`: the previous daemon has written all changes.
     /// [`Tracker::settle_locks`] must follow.
-    pub(crate) fn inherit(
-        ledger: Arc<Ledger>,
-        service: Arc<dyn TrackedService>,
-        host: TrackerHost,
-        is_synced: bool,
-    ) -> Self {
+    pub fn inherit(ledger: Arc<Ledger>, service: Arc<dyn TrackedService>, host: TrackerHost, is_synced: bool) -> Self {
         let tracker = Self::load(ledger, service, host, is_synced);
         tracker.has_aliases.store(true, Ordering::Relaxed);
         if !is_synced {
@@ -194,7 +189,7 @@ impl Tracker {
     }
 
     /// The service's handles must be greater than this, by less than 2^43.
-    pub(crate) fn first_handle(ledger: &Ledger) -> u64 {
+    pub fn first_handle(ledger: &Ledger) -> u64 {
         (ledger.get(HeaderField::Incarnation) << INCARNATION_SHIFT) & !DIRECTORY
     }
 
@@ -202,23 +197,23 @@ impl Tracker {
         Duration::from_micros(self.host.clock.now().0)
     }
 
-    pub(crate) const fn ledger(&self) -> &Arc<Ledger> {
+    pub const fn ledger(&self) -> &Arc<Ledger> {
         &self.ledger
     }
 
     /// Records the loss of all file locks except `restored`, which are given with their handles. `is_recorded`: the
     /// ledger has them already. Returns the number of files that have lost locks.
-    pub(crate) fn settle_locks(&self, restored: &[(u64, AdvisoryLock)], is_recorded: bool) -> usize {
+    pub fn settle_locks(&self, restored: &[(u64, AdvisoryLock)], is_recorded: bool) -> usize {
         self.inodes.lock().settle_locks(restored, is_recorded)
     }
 
     /// The number of open descriptions, and of those that are revoked.
-    pub(crate) fn count_handles(&self) -> (usize, usize) {
+    pub fn count_handles(&self) -> (usize, usize) {
         self.inodes.lock().count_handles()
     }
 
     /// Adopts all open files, which protects them from deallocation. Other inodes are adopted on first use.
-    pub(crate) async fn adopt_open_files(&self) {
+    pub async fn adopt_open_files(&self) {
         let mut open = self.inodes.lock().open_inodes();
         open.sort_unstable();
         let adopt = |id| async move {
@@ -259,7 +254,7 @@ impl Tracker {
     }
 
     /// Follows the journal, so that a crash revokes only descriptions that may have lost changes. Never returns.
-    pub(crate) async fn follow_commits(&self) {
+    pub async fn follow_commits(&self) {
         loop {
             if !self.review_all() {
                 self.changed.notified().await;
@@ -269,7 +264,7 @@ impl Tracker {
     }
 
     /// Reviews all unsynced inodes. Returns whether there were any.
-    pub(crate) fn review_all(&self) -> bool {
+    pub fn review_all(&self) -> bool {
         let unsynced = self.inodes.lock().unsynced();
         for ids in unsynced.chunks(REVIEWED_AT_ONCE) {
             self.review(ids);
@@ -338,7 +333,7 @@ impl Tracker {
     }
 
     /// Defers new requests until [`Tracker::resume`] or [`Tracker::close`].
-    pub(crate) fn pause(&self) {
+    pub fn pause(&self) {
         let mut intake = self.intake.write();
         if *intake == IntakeMode::Serving {
             *intake = IntakeMode::Paused;
@@ -346,12 +341,12 @@ impl Tracker {
     }
 
     /// Whether no request is running, except waits for a file lock and READs for the page cache.
-    pub(crate) fn is_idle(&self) -> bool {
+    pub fn is_idle(&self) -> bool {
         self.running.load(Ordering::SeqCst) == 0
     }
 
     /// Executes the requests that were deferred during a pause.
-    pub(crate) fn resume(self: &Arc<Self>) {
+    pub fn resume(self: &Arc<Self>) {
         let _resuming = self.resuming.lock();
         let mut intake = self.intake.write();
         if *intake == IntakeMode::Paused {
@@ -364,19 +359,19 @@ impl Tracker {
     }
 
     /// Records whether the disk may have lost its cache.
-    pub(crate) fn set_disk_cache_may_be_lost(&self, may_be_lost: bool) {
+    pub fn set_disk_cache_may_be_lost(&self, may_be_lost: bool) {
         let may_be_lost = may_be_lost && !self.is_synchronous.load(Ordering::SeqCst);
         self.update(|_| self.ledger.set(HeaderField::DiskCacheMayBeLost, may_be_lost.into()));
     }
 
     /// Records whether each change is durable when it completes, as the node reports by `on_synchronous`.
-    pub(crate) fn set_synchronous(&self, is_synchronous: bool) {
+    pub fn set_synchronous(&self, is_synchronous: bool) {
         self.review_all();
         self.is_synchronous.store(is_synchronous, Ordering::SeqCst);
     }
 
     /// Leaves the connection to the next process. On return the daemon neither reads nor replies. Blocks.
-    pub(crate) fn close(&self) {
+    pub fn close(&self) {
         let mut intake = self.intake.write();
         // The disk may be the cause of a withdrawal or an eviction, and may have lost its cache. A restart flushes
         // everything, so the next daemon then ignores this field.
@@ -393,7 +388,7 @@ impl Tracker {
         self.readers.stop();
     }
 
-    pub(crate) fn is_closed(&self) -> bool {
+    pub fn is_closed(&self) -> bool {
         *self.intake.read() == IntakeMode::Closed
     }
 }

@@ -7,12 +7,12 @@ use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
 use control::loss::Loss;
+use fuse::FuseNodeId;
 use tokio::sync::oneshot;
 
 use super::inodes::{Inodes, untagged};
 use super::losses::{FOUND, SEARCHING};
 use super::{IntakeMode, Tracker, authors};
-use crate::kernel::FuseNodeId;
 use crate::programs::processes::DeviceNumber;
 use crate::programs::{Author, ProgramId};
 use crate::takeover::ledger::HeaderField;
@@ -38,7 +38,7 @@ pub(super) fn refresh_pause(scan: Duration) -> Duration {
 
 impl Tracker {
     /// Starts `work` on a thread that may block on `/proc`.
-    pub(crate) fn inspect<T: Send + 'static>(
+    pub fn inspect<T: Send + 'static>(
         self: &Arc<Self>,
         work: impl FnOnce(&Self) -> T + Send + 'static,
     ) -> oneshot::Receiver<T> {
@@ -49,18 +49,18 @@ impl Tracker {
     }
 
     /// Begins a refusal although the previous daemon has left no record of what it has lost.
-    pub(crate) fn assume_loss(&self) {
+    pub fn assume_loss(&self) {
         self.inodes.lock().losses.begin_refusal();
     }
 
     /// Whether [`Tracker::enforce`] or [`Tracker::end_refusal`] has to be called before the first request.
-    pub(crate) fn has_new_loss(&self) -> bool {
+    pub fn has_new_loss(&self) -> bool {
         self.ledger.get(HeaderField::Refusal) == SEARCHING
     }
 
     /// Finds the programs that have lost changes or locks on `device`, and refuses them. Blocks for at most
     /// `SEARCH_MAX`, after which the search continues in the background.
-    pub(crate) fn enforce(self: &Arc<Self>, device: DeviceNumber) {
+    pub fn enforce(self: &Arc<Self>, device: DeviceNumber) {
         self.ledger.set(HeaderField::NewestGroup, 0);
         let tracker = Arc::clone(self);
         let (done, is_done) = mpsc::channel();
@@ -114,7 +114,7 @@ impl Tracker {
     }
 
     /// Ends the refusal, so that programs continue despite the loss. The loss stays on record.
-    pub(crate) fn end_refusal(&self) {
+    pub fn end_refusal(&self) {
         self.update(|inodes| self.lift(inodes));
     }
 
@@ -124,12 +124,12 @@ impl Tracker {
         self.refusal_ended.send_replace(());
     }
 
-    pub(crate) fn is_refusing(&self) -> bool {
+    pub fn is_refusing(&self) -> bool {
         self.ledger.get(HeaderField::Refusal) != 0
     }
 
     /// The loss on record for this mount, with the refused processes.
-    pub(crate) fn loss(&self) -> Option<Loss> {
+    pub fn loss(&self) -> Option<Loss> {
         let own = self.inodes.lock().losses.report();
         let mut processes = self.refused.members();
         let process_count = processes.len();
@@ -137,17 +137,17 @@ impl Tracker {
         self.with_holders(own.map(|loss| Loss { processes, process_count, ..loss }))
     }
 
-    pub(crate) fn refused_processes(&self) -> Vec<u32> {
+    pub fn refused_processes(&self) -> Vec<u32> {
         self.refused.members().iter().map(|it| it.pid).collect()
     }
 
     /// The refused processes, and the inodes with a lost change whose authors are not among them.
-    pub(crate) fn affected(&self) -> Option<(Vec<u32>, BTreeSet<FuseNodeId>)> {
+    pub fn affected(&self) -> Option<(Vec<u32>, BTreeSet<FuseNodeId>)> {
         Some((self.refused_processes(), self.unattributed.get()?.clone()))
     }
 
     /// Ends the refusal and forgets the loss, which it returns. Revoked descriptors stay revoked.
-    pub(crate) fn clear_loss(&self) -> Option<Loss> {
+    pub fn clear_loss(&self) -> Option<Loss> {
         let loss = self.loss()?;
         self.update(|inodes| {
             self.lift(inodes);
@@ -160,7 +160,7 @@ impl Tracker {
     }
 
     /// Periodically refreshes the set of refused processes. Returns when the refusal has ended.
-    pub(crate) async fn follow_refusal(self: Arc<Self>) {
+    pub async fn follow_refusal(self: Arc<Self>) {
         let mut ended = self.refusal_ended.subscribe();
         while self.is_refusing() && !self.is_closed() {
             let started = self.now();
@@ -189,7 +189,7 @@ impl Tracker {
     }
 
     /// Whether the refusal covers a thread's request for `files`.
-    pub(crate) async fn refuses(self: &Arc<Self>, thread: u32, files: [Option<FuseNodeId>; 2]) -> bool {
+    pub async fn refuses(self: &Arc<Self>, thread: u32, files: [Option<FuseNodeId>; 2]) -> bool {
         self.refusal_of(thread, files, BLOCKED_MAX).await.is_some()
     }
 

@@ -158,7 +158,7 @@ impl RefusedPrograms {
             }
             for pid in new {
                 infos.extend(self.processes.process_info(pid).map(|it| (pid, it)));
-                if pid != std::process::id() && Some(pid) != crate::proxy::keeper() {
+                if pid != std::process::id() && Some(pid) != fuse::proxy::keeper() {
                     visit(pid);
                 }
             }

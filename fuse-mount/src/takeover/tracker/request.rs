@@ -7,6 +7,10 @@ use std::time::Duration;
 
 use fs_core::types::attr::{FileKind, SetAttr};
 use fs_core::types::fast::boxed;
+use fuse::caller::is_in_sync;
+use fuse::native::intercept::{ChangeWatch, InterceptedRequest};
+use fuse::native::{FuseRequest, Opcode, RequestHeader, Setattr};
+use fuse::{AdvisoryLock, Entry, Errno, FuseNodeId, LockKind};
 use futures_util::future::BoxFuture;
 
 use super::calls::RequestWatch;
@@ -16,10 +20,6 @@ use super::inodes::{Adoption, Inodes, Opening, untagged};
 use super::refusal::{BLOCKED_FAULT_MAX, BLOCKED_MAX};
 use super::subject::hash;
 use super::{IntakeMode, Tracker};
-use crate::caller::is_in_sync;
-use crate::kernel::native::intercept::{ChangeWatch, InterceptedRequest};
-use crate::kernel::native::{FuseRequest, Opcode, RequestHeader, Setattr};
-use crate::kernel::{AdvisoryLock, Entry, Errno, FuseNodeId, LockKind};
 use crate::programs::Author;
 use crate::takeover::ledger::{HeaderField, RequestSlot, state};
 use crate::takeover::{OpenStyle, Rewrite, SyncCheck};

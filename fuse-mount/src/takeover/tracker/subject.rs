@@ -1,7 +1,8 @@
 //! Defines the ledger's record of a *subject*: a file or directory entry whose changes or locks could be lost, or have
 //! been.
 
-use crate::kernel::FuseNodeId;
+use fuse::FuseNodeId;
+
 use crate::takeover::ledger::{Ledger, LedgerRecord, LedgerTable};
 
 /// The words of a record.

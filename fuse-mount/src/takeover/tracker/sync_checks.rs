@@ -9,11 +9,11 @@ use fs_core::glock::interrupt::wait_for_interrupt;
 use fs_core::ops::handle::Orphan;
 use fs_core::types::addr::InodeNo;
 use fs_core::types::attr::FileKind;
+use fuse::{Errno, FuseNodeId};
 use futures_util::StreamExt;
 
 use super::inodes::{Inodes, untagged};
 use super::{ADOPTED_AT_ONCE, Tracker};
-use crate::kernel::{Errno, FuseNodeId};
 use crate::takeover::ledger::HeaderField;
 use crate::takeover::{Rewrite, SyncCheck};
 
@@ -35,7 +35,7 @@ async fn look_up(fs: &Fs, dir: FuseNodeId, generation: u64, name: &[u8]) -> Resu
 
 impl Tracker {
     /// Finds the files that the lost entries lead to. The kernel of a peer may have them without a lookup on this node.
-    pub(crate) async fn resolve_lost_entries(self: Arc<Self>, fs: Arc<Fs>) {
+    pub async fn resolve_lost_entries(self: Arc<Self>, fs: Arc<Fs>) {
         let entries = self.inodes.lock().unresolved_entries();
         let (this, fs) = (&*self, &*fs);
         let resolve = futures_util::stream::iter(entries).for_each_concurrent(ADOPTED_AT_ONCE, |entry| async move {
@@ -87,7 +87,7 @@ impl Tracker {
     }
 
     /// Whether any node has lost content that `check` covers.
-    pub(crate) async fn fails_check(&self, check: SyncCheck) -> Result<bool, Errno> {
+    pub async fn fails_check(&self, check: SyncCheck) -> Result<bool, Errno> {
         if self.when_resolved(|inodes| inodes.fails_check(check)).await? {
             return Ok(true);
         }
@@ -109,12 +109,12 @@ impl Tracker {
     }
 
     /// Whether a sync can fail for a loss of this daemon, now or later. A refusal can still lose stores to a mapping.
-    pub(crate) fn may_fail_syncs(&self) -> bool {
+    pub fn may_fail_syncs(&self) -> bool {
         self.is_refusing() || self.ledger.get(HeaderField::SyncErrorPending) != 0
     }
 
     /// Applies the rewrites of a peer, and returns whether its `check` fails. `None`: that is not known yet.
-    pub(crate) fn answer_check(&self, rewritten: &[Rewrite], check: Option<SyncCheck>) -> Option<bool> {
+    pub fn answer_check(&self, rewritten: &[Rewrite], check: Option<SyncCheck>) -> Option<bool> {
         self.update(|inodes| {
             for rewrite in rewritten {
                 inodes.note_rewritten(*rewrite);

@@ -5,10 +5,10 @@ use std::io;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use ::daemon::simulation::guardian::{self as guard, Backoff, Ending};
+use ::daemon::simulation::lifecycle::{Action, DaemonEvent, Lifecycle};
+use ::daemon::simulation::{Session, SimulatedFrontend, release_locks};
 use fs_core::fs::Fs;
-use fuse_mount::simulation::guardian::{self as guard, Backoff, Ending};
-use fuse_mount::simulation::lifecycle::{Action, DaemonEvent, Lifecycle};
-use fuse_mount::simulation::{Session, SimulatedFrontend, release_locks};
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use node::runtime::{ClusterNode, unmount};

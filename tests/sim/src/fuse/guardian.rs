@@ -6,9 +6,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cluster::id::{Span, Tick};
-use fuse_mount::kernel::FuseNodeId;
-use fuse_mount::simulation::guardian::{Action, Backoff, Ending, Guardian, GuardianEvent};
-use fuse_mount::simulation::{Kernel as _, Standby, TIMEOUT_MAX, is_enabled};
+use daemon::simulation::guardian::{Action, Backoff, Ending, Guardian, GuardianEvent};
+use daemon::simulation::{Kernel as _, Standby, TIMEOUT_MAX, is_enabled};
+use fuse::FuseNodeId;
 use futures_util::future::{BoxFuture, join_all};
 use node::runtime::ClusterNode;
 use tokio::sync::{Notify, mpsc};

@@ -1,7 +1,7 @@
 //! Known faults that the simulation reaches and that `docs/manual/limits.md` lists. A run counts them and continues,
 //! unless `LUNFS_FUSE_STRICT` is set. The model reports most with an error number of its own.
 
-use fuse_mount::kernel::Errno;
+use fuse::Errno;
 
 use crate::simulation::Simulation;
 

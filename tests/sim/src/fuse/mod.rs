@@ -15,7 +15,8 @@ mod traces;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
 
-use fuse_mount::kernel::Errno;
+use fuse::Errno;
+use kernel::Kernel;
 use parking_lot::Mutex;
 use test_kit::Rng;
 
@@ -25,7 +26,6 @@ use crate::history::Object;
 use crate::linearize::Action;
 use crate::process::Process;
 use crate::simulation::{Fencing, Plan, Scenario, Simulation};
-use kernel::Kernel;
 pub use kernel::{Backports, Generation};
 pub use scripts::{Script, check_script};
 pub use traces::check_traces;

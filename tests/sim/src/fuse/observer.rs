@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use fuse_mount::kernel::Errno;
+use fuse::Errno;
 
 use super::Cluster;
 use super::kernel::{Inode, Kernel};

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use calls::{Kind, Program};
 use fs_core::types::attr::Caller;
-use fuse_mount::kernel::Errno;
+use fuse::Errno;
 use tokio::sync::mpsc;
 
 use super::kernel::Kernel;

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use fs_core::types::attr::{Caller, SetAttr};
-use fuse_mount::kernel::Errno;
+use fuse::Errno;
 
 use super::kernel::{File, Kernel, Mapping, Thread};
 use super::layout::{self, UNCHANGED};

@@ -8,7 +8,7 @@ use fs_core::types::addr::InodeNo;
 use fs_core::types::attr::{
     Attr, Caller, DirEntry, FileKind, OpenFlags, RenameMode, SeekTarget, SetAttr, Timestamp, WriteFlags,
 };
-use fuse_mount::kernel::{
+use fuse::{
     AdvisoryLock, Attributes, Entry, Errno, FuseNodeId, Interruption, LockKind, LookupResult, Opened, Process, Reader,
     Service, StatfsReply,
 };

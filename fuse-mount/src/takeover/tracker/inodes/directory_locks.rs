@@ -1,10 +1,11 @@
-//! Records [directory locks](crate::daemon::directory_locks) in the ledger.
+//! Records [directory locks](daemon::server::directory_locks) in the ledger.
 
 use std::collections::HashSet;
 
+use fuse::{AdvisoryLock, Errno, FuseNodeId};
+
 use super::super::{Tracker, locks};
 use super::{FLAGS, ID, IS_DIRECTORY, STALE, listed_inodes, untagged};
-use crate::kernel::{AdvisoryLock, Errno, FuseNodeId};
 use crate::takeover::DIRECTORY_LOCK;
 use crate::takeover::ledger::{Ledger, LedgerRecord, LedgerTable};
 
@@ -14,12 +15,12 @@ fn node_of(inode: LedgerRecord) -> FuseNodeId {
 
 impl Ledger {
     /// Each locked directory, with the holder of the lock.
-    pub(crate) fn directory_locks(&self) -> impl Iterator<Item = (FuseNodeId, u64)> {
+    pub fn directory_locks(&self) -> impl Iterator<Item = (FuseNodeId, u64)> {
         locks::of_directories(self).map(|(_, id, holder)| (untagged(id), holder))
     }
 
     /// The kernel's inodes except the root, in two lists: directories and open files, and closed files.
-    pub(crate) fn used_and_closed(&self) -> [Vec<FuseNodeId>; 2] {
+    pub fn used_and_closed(&self) -> [Vec<FuseNodeId>; 2] {
         let open = listed_inodes(self).open;
         let inodes = self.records(LedgerTable::Inodes).into_iter();
         let is_used = |it: &LedgerRecord| {
@@ -31,7 +32,7 @@ impl Ledger {
 
     /// Marks the inodes `stale`, and then removes the directory locks that are `lost`. Call it before
     /// [`Tracker::inherit`].
-    pub(crate) fn revoke_directories(&self, lost: &HashSet<FuseNodeId>, stale: &HashSet<FuseNodeId>) {
+    pub fn revoke_directories(&self, lost: &HashSet<FuseNodeId>, stale: &HashSet<FuseNodeId>) {
         let inodes = self.records(LedgerTable::Inodes).into_iter();
         for it in inodes.filter(|it| stale.contains(&node_of(*it))) {
             it.mark(FLAGS, STALE, true);
@@ -45,7 +46,7 @@ impl Ledger {
 
 impl Tracker {
     /// Fails with ESTALE unless the kernel holds `node` as a directory, and with EAGAIN if this daemon is exiting.
-    pub(crate) fn record_directory_lock(&self, node: FuseNodeId, lock: AdvisoryLock) -> Result<(), Errno> {
+    pub fn record_directory_lock(&self, node: FuseNodeId, lock: AdvisoryLock) -> Result<(), Errno> {
         let recorded = self.update(|inodes| {
             let id = inodes.id_of(node).filter(|id| inodes.is_directory(*id)).ok_or(Errno::STALE)?;
             locks::record(&self.ledger, id, DIRECTORY_LOCK, lock);
@@ -54,7 +55,7 @@ impl Tracker {
         recorded.unwrap_or(Err(Errno::AGAIN))
     }
 
-    pub(crate) fn remove_directory_lock(&self, node: FuseNodeId, holder: u64) -> Result<(), Errno> {
+    pub fn remove_directory_lock(&self, node: FuseNodeId, holder: u64) -> Result<(), Errno> {
         let records = || locks::of_directories(&self.ledger).filter(|it| (untagged(it.1), it.2) == (node, holder));
         self.update(|_| {
             for (record, ..) in records() {

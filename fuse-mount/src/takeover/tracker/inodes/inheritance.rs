@@ -5,6 +5,8 @@
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 
+use fuse::{AdvisoryLock, FuseNodeId};
+
 use super::super::authors;
 use super::super::changes::Changes;
 use super::super::locks::RecordedLocks;
@@ -15,7 +17,6 @@ use super::{
     AT_LOSS, FLAGS, GENERATION, HAS_LOSS, Handle, ID, Inodes, LOCKED, LOOKUPS, LOST_LOCK, MAPPER, NEW, STALE,
     TrackedInode, UNSYNCED, WRITABLE, untagged,
 };
-use crate::kernel::{AdvisoryLock, FuseNodeId};
 use crate::programs::ProgramId;
 use crate::takeover::ledger::{HeaderField, Ledger, LedgerRecord, LedgerTable};
 

@@ -1,8 +1,9 @@
-//! Records how directories were opened, which [flock(2) on them](crate::daemon::directory_flocks) depends on.
+//! Records how directories were opened, which [flock(2) on them](daemon::server::directory_flocks) depends on.
+
+use fuse::FuseNodeId;
 
 use super::super::subject::LOST_LOCKS;
 use super::{FLAGS, ID, Inodes, KEEPER, LISTING, LOST_LOCK, Opening, UNCONFIRMED, untagged};
-use crate::kernel::FuseNodeId;
 use crate::takeover::{InheritedDirectory, OpenDirectory, OpenStyle};
 
 impl Opening {

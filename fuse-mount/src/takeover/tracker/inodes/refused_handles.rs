@@ -2,10 +2,11 @@
 
 use std::collections::HashSet;
 
+use fuse::FuseNodeId;
+
 use super::super::losses::SEARCHING;
 use super::super::{authors, incarnation_of};
 use super::{AT_LOSS, CLEARED, FLAGS, Handle, ID, Inodes, KEEPER, LOST_LOCK, REVOKED, UNCONFIRMED, WRITABLE, untagged};
-use crate::kernel::FuseNodeId;
 use crate::takeover::ledger::HeaderField;
 
 impl Inodes {

@@ -2,9 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use fuse::{AdvisoryLock, FuseNodeId, LockKind};
+
 use super::super::authors;
 use super::{FLAGS, Handle, ID, Inodes, LOCKED, REVOKED_MAPPING, UNCONFIRMED, untagged};
-use crate::kernel::{AdvisoryLock, FuseNodeId, LockKind};
 use crate::programs::{Author, ProgramId};
 
 impl Inodes {

@@ -17,10 +17,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use fs_core::types::attr::FileKind;
 use fs_core::types::fast::HashMap;
+use fuse::FuseNodeId;
 
 use super::super::subject::{ENTRY, LossSubject, REMOVED, UNREPORTED, hash};
 use super::{AUTHOR_INFORMED, GENERATION, HAS_LOSS, Inodes, STALE, UNSYNCED, WRITABLE, untagged};
-use crate::kernel::FuseNodeId;
 use crate::programs::Author;
 use crate::takeover::ledger::{HeaderField, Ledger};
 use crate::takeover::{Rewrite, SyncCheck};

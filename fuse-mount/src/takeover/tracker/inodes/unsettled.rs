@@ -4,13 +4,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use control::loss::{Loss, LostFile, LostInode};
+use fuse::FuseNodeId;
 use mounts::faults::{now_s, shortened};
 
 use super::super::authors;
 use super::super::losses::{display_path, inode_of, path_of};
 use super::super::subject::{ENTRY, LOST_CHANGES, LossSubject, PENDING};
 use super::{FLAGS, GENERATION, ID, IS_DIRECTORY, NEW, NODE, STALE, UNSYNCED, untagged};
-use crate::kernel::FuseNodeId;
 use crate::takeover::ledger::{HeaderField, Ledger, LedgerTable, state};
 
 /// The files with a failed writeback, and those whose writes the disk may have dropped.
@@ -38,7 +38,7 @@ fn is_of_services(ledger: &Ledger, nodes: &BTreeSet<FuseNodeId>) -> bool {
 
 /// The changes that the ledger's last daemon has lost in its failure, with those of earlier daemons. `None` if it has
 /// lost none, or only those of services, which recover as after a power cut.
-pub(crate) fn unsettled_loss(ledger: &Ledger) -> Option<Loss> {
+pub fn unsettled_loss(ledger: &Ledger) -> Option<Loss> {
     let subjects = Vec::from_iter(LossSubject::all(ledger));
     let unwritten = unwritten_files(ledger);
     let pending = subjects.iter().filter(|it| it.has(PENDING)).map(|it| it.node());

@@ -9,12 +9,12 @@ use std::time::Duration;
 
 use cluster::id::Tick;
 use fs_core::types::env::Env;
+use fuse::{Errno, FuseNodeId};
 use futures_util::future::BoxFuture;
 use node::runtime::platform::Clock;
 use parking_lot::{Mutex, MutexGuard};
 use test_kit::Rng;
 
-use crate::kernel::{Errno, FuseNodeId};
 use crate::programs::processes::{DeviceNumber, Mapped, ProcessInfo, ProcessTable};
 use crate::takeover::{InheritedInode, TrackedService, UnsyncedState};
 

@@ -15,11 +15,10 @@ mod stopping;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use test_kit::{Rng, seeds};
-
-use crate::kernel::FuseNodeId;
+use fuse::FuseNodeId;
 use machine::{Description, INIT, Machine, State};
 use mount::Mount;
+use test_kit::{Rng, seeds};
 
 const STEPS: usize = 150;
 const FILES: [FuseNodeId; 4] = [FuseNodeId(100), FuseNodeId(101), FuseNodeId(102), FuseNodeId(103)];

@@ -6,14 +6,14 @@ use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use fs_core::types::attr::{Caller, SetAttr};
+use fuse::native::abi::flags::write;
+use fuse::native::intercept::{InterceptedRequest, Interceptor};
+use fuse::native::{FuseRequest, Opcode, RequestHeader, Setattr, WriteRequest};
+use fuse::{AdvisoryLock, FuseNodeId, LockKind};
 use futures_util::FutureExt;
 
 use super::super::Tracker;
 use super::machine::Machine;
-use crate::kernel::native::abi::flags::write;
-use crate::kernel::native::intercept::{InterceptedRequest, Interceptor};
-use crate::kernel::native::{FuseRequest, Opcode, RequestHeader, Setattr, WriteRequest};
-use crate::kernel::{AdvisoryLock, FuseNodeId, LockKind};
 use crate::takeover::ledger::{LedgerTable, RequestSlot, state};
 use crate::takeover::stepped::SimulatedLedger;
 use crate::takeover::{Ledger, TrackerHost};

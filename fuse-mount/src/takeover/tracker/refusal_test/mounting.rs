@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use cluster::epoch::{Epoch, Victim};
 use cluster::id::{Generation, NodeId, Nonce, SlotNo};
 use cluster::times::Lease;
+use fuse::{AdvisoryLock, FuseNodeId, LockKind};
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use node::runtime::Frontend;
@@ -14,7 +15,6 @@ use test_kit::Rng;
 use super::machine::Machine;
 use super::mount::Mount;
 use crate::frontend::FuseFrontend;
-use crate::kernel::{AdvisoryLock, FuseNodeId, LockKind};
 use crate::takeover::SurvivorLocks;
 
 /// Counts the examinations.

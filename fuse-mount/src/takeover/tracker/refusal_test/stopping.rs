@@ -1,10 +1,10 @@
 //! Tests the requests that fail because their daemon has stopped.
 
+use fuse::FuseNodeId;
 use test_kit::Rng;
 
 use super::machine::Machine;
 use super::mount::Mount;
-use crate::kernel::FuseNodeId;
 
 #[test]
 fn a_writeback_that_a_stopping_daemon_fails_is_a_loss() {

@@ -4,7 +4,7 @@ use std::ops::Range;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 
-use fuse_mount::kernel::{Errno, LockKind, Opened};
+use fuse::{Errno, LockKind, Opened};
 
 use super::super::known;
 use super::inode::{Inode, fields};

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use cluster::id::Tick;
 use fs_core::types::attr::SetAttr;
-use fuse_mount::kernel::{Errno, FuseNodeId};
+use fuse::{Errno, FuseNodeId};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, RwLock};
 

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use fs_core::types::attr::Timestamp;
-use fuse_mount::kernel::Errno;
+use fuse::Errno;
 
 use super::Thread;
 use super::files::File;

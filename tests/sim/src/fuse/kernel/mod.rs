@@ -19,9 +19,9 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use cluster::id::Tick;
+use daemon::simulation::{SimulatedFrontend, SimulatedLedger, ThreadState, WaitChannel};
 use fs_core::types::attr::Caller;
-use fuse_mount::kernel::{Errno, FuseNodeId};
-use fuse_mount::simulation::{SimulatedFrontend, SimulatedLedger, ThreadState, WaitChannel};
+use fuse::{Errno, FuseNodeId};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 

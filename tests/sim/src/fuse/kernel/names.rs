@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use cluster::id::Tick;
-use fuse_mount::kernel::{Errno, FuseNodeId};
+use fuse::{Errno, FuseNodeId};
 
 use super::files::File;
 use super::inode::{Inode, fields};

@@ -5,12 +5,12 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
-use fs_core::types::attr::{Caller, Ownership};
-use fuse_mount::kernel::FuseNodeId;
-use fuse_mount::simulation::{
+use daemon::simulation::{
     self, Action, AttributeSnapshot, Destination, FuseProtocol, KernelCall, MountProbe, ProbeError, Session,
     ThreadState, WaitChannel,
 };
+use fs_core::types::attr::{Caller, Ownership};
+use fuse::FuseNodeId;
 use tokio::sync::oneshot;
 
 use super::inode::{Inode, fields};

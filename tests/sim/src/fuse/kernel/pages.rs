@@ -5,7 +5,7 @@ use std::ops::Range;
 use std::sync::{Arc, Weak};
 
 use fs_core::types::attr::Caller;
-use fuse_mount::kernel::Errno;
+use fuse::Errno;
 use parking_lot::Mutex;
 use tokio::sync::OwnedMutexGuard;
 

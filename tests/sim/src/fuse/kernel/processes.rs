@@ -3,7 +3,7 @@
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 
-use fuse_mount::simulation::{DeviceNumber, Mapped, ProcessInfo, ProcessTable};
+use daemon::simulation::{DeviceNumber, Mapped, ProcessInfo, ProcessTable};
 
 use super::Kernel;
 

@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 
+use daemon::simulation::{Session, Standby};
 use fs_core::types::attr::Caller;
-use fuse_mount::kernel::{Errno, FuseNodeId};
-use fuse_mount::simulation::{Session, Standby};
+use fuse::{Errno, FuseNodeId};
 use tokio::sync::oneshot;
 
 use super::wire::{Reply, Request};

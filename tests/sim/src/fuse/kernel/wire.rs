@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Buf;
 use fs_core::types::attr::{Caller, NewTime, SetAttr, Timestamp};
-use fuse_mount::kernel::{FuseNodeId, LockKind, Opened};
+use fuse::{FuseNodeId, LockKind, Opened};
 
 /// Flags of a WRITE: it is a writeback; of a READ or WRITE: it bypasses the page cache.
 pub(super) const FROM_CACHE: u32 = 1;

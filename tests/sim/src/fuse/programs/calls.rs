@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use fs_core::types::attr::SetAttr;
-use fuse_mount::kernel::Errno;
+use fuse::Errno;
 use libc::{O_APPEND, O_DIRECT, O_RDONLY, O_RDWR, O_WRONLY};
 
 use super::super::kernel::{EACCES, EEXIST, EFAULT, ENOSPC, File, Mapping, PAGE_BYTES, Thread};

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use fs_core::types::attr::SetAttr;
-use fuse_mount::kernel::Errno;
+use fuse::Errno;
 use libc::{O_RDONLY, O_RDWR, O_WRONLY};
 
 use super::super::kernel::{EEXIST, File};

@@ -3,12 +3,11 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 
-use fuse_mount::kernel::{Errno, LockKind};
+use fuse::{Errno, LockKind};
 
-use super::super::Focus;
 use super::super::kernel::File;
-use super::super::layout;
 use super::super::observer::kernel_size;
+use super::super::{Focus, layout};
 use super::calls::{Program, unless};
 use crate::executor::SECOND;
 

@@ -2,7 +2,7 @@
 
 use fs_core::types::addr::InodeNo;
 use fs_core::types::attr::{Caller, Capabilities, InodeFlags, NewTime, SetAttr};
-use fuse_mount::kernel::Errno;
+use fuse::Errno;
 use libc::{O_RDONLY, O_RDWR, O_WRONLY};
 
 use super::{Scene, USER, after};

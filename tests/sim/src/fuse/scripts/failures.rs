@@ -3,7 +3,7 @@
 use std::sync::atomic::Ordering;
 
 use fs_core::types::attr::SetAttr;
-use fuse_mount::kernel::Errno;
+use fuse::Errno;
 use libc::{O_RDONLY, O_RDWR, O_WRONLY};
 
 use super::{Scene, USER, after};

@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use fs_core::fs::Fs;
 use fs_core::types::attr::Caller;
-use fuse_mount::kernel::Errno;
+use fuse::Errno;
 use tokio::sync::oneshot;
 
 use super::daemon::Daemon;

@@ -1,7 +1,7 @@
 //! The scripts of the kernel's cached names and listings, and of renames that race.
 
 use fs_core::types::attr::SetAttr;
-use fuse_mount::kernel::Errno;
+use fuse::Errno;
 use libc::{O_RDONLY, O_WRONLY};
 
 use super::{Scene, Script, USER, after};

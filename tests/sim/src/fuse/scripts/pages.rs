@@ -2,7 +2,7 @@
 
 use std::sync::atomic::Ordering;
 
-use fuse_mount::kernel::Errno;
+use fuse::Errno;
 use libc::{O_DIRECT, O_RDONLY, O_RDWR, O_WRONLY};
 
 use super::{Scene, after};

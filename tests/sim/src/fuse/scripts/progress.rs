@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use fs_core::types::attr::SetAttr;
-use fuse_mount::kernel::Errno;
+use fuse::Errno;
 use libc::{O_DIRECT, O_RDONLY, O_RDWR, O_WRONLY};
 
 use super::{Scene, after};

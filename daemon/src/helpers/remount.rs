@@ -1,0 +1,80 @@
+//! Implements `mount -o remount`, which can change the read-only state, the atime policy and the kernel's mount flags.
+
+use control::Command;
+use fuse::syscall;
+use mounts::client::{ControlError, Daemon};
+use mounts::target;
+use node::error::MountError;
+use rustix::fs::StatVfsMountFlags;
+use rustix::io::Errno;
+use rustix::mount::MountFlags;
+
+use crate::server::MountRequest;
+use crate::system::settings::{self, Settings};
+
+/// Applies the options of `request` to a mounted volume. When it has become read-only, everything is on disk and the
+/// journal is clean.
+///
+/// # Errors
+/// No lunfs volume is mounted there, files are open for writing, or the daemon or the kernel refuses the change.
+pub fn remount(request: &MountRequest) -> Result<(), MountError> {
+    if !rustix::process::geteuid().is_root() {
+        return Err(MountError::NotRoot);
+    }
+    let mount = target::find_mount(&request.target)?;
+    let daemon = Daemon::of(&mount.point).map_err(|error| refused(request, error))?;
+    let volume = daemon.volume().map_err(|error| refused(request, error))?;
+    // The kernel would write back its dirty data, and block until the thaw.
+    if volume.frozen {
+        return Err(MountError::Frozen { path: mount.point, by: volume.frozen_by });
+    }
+    refuse_changes(request, &volume.settings)?;
+    let was_read_only =
+        rustix::fs::statvfs(&mount.point).is_ok_and(|stat| stat.f_flag.contains(StatVfsMountFlags::RDONLY));
+    let flags = request.options.flags;
+    let read_only = request.options.fs.read_only;
+    let set_daemon_read_only = |read_only| {
+        daemon.call(Command::ReadOnly { read_only }).map_err(|error| match error {
+            ControlError::Refused { errno, .. } if errno == Errno::ROFS.raw_os_error() => {
+                MountError::ReadOnlyFromTheStart { target: request.target.clone() }
+            }
+            error => refused(request, error),
+        })
+    };
+    let set_kernel_flags = |flags: MountFlags| {
+        syscall::remount(&mount.point, flags)
+            .map_err(|source| MountError::Remount { target: request.target.clone(), source })
+    };
+    // The kernel must refuse changes before the daemon does, so that no request in flight fails.
+    if read_only {
+        set_kernel_flags(flags)?;
+        if let Err(error) = set_daemon_read_only(true) {
+            if !was_read_only {
+                set_kernel_flags(flags - MountFlags::RDONLY)?;
+            }
+            return Err(error);
+        }
+    } else {
+        set_daemon_read_only(false)?;
+        set_kernel_flags(flags)?;
+        // The daemon also watches the mount table, and may have seen the read-only flag between the two calls.
+        set_daemon_read_only(false)?;
+    }
+    Ok(())
+}
+
+/// Fails if the request changes a setting that is fixed at mount time. It may repeat one, as mount(8) does with the
+/// options from fstab.
+fn refuse_changes(request: &MountRequest, current: &Settings) -> Result<(), MountError> {
+    if current.is_empty() {
+        return Ok(());
+    }
+    match settings::first_change(&request.options, current) {
+        Some((asked, there)) => Err(MountError::Settled { target: request.target.clone(), asked, there }),
+        None => Ok(()),
+    }
+}
+
+fn refused(request: &MountRequest, error: ControlError) -> MountError {
+    MountError::RemountRefused { target: request.target.clone(), source: Box::new(error) }
+}

@@ -1,0 +1,542 @@
+//! Executes the requests that `lunfs` commands send over the control socket.
+
+use std::io;
+use std::path::PathBuf;
+use std::pin::pin;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Weak};
+use std::time::{Duration, Instant};
+
+use cluster::area::ring::Event;
+use cluster::engine::notice::Notice;
+use control::loss::Affected;
+use control::symptoms::Symptoms;
+use control::{
+    Command, ErrorReply, ExtendedCommand, ExtendedRequest, Grown, Journals, LINE_MAX_BYTES, Outcome, Request, Response,
+    ServiceRequest, Space, Trimmed, VERSION, Volume, WaitingRequest,
+};
+use fs_core::error::{FsError, one_line};
+use fs_core::fs::Fs;
+use fs_core::glock::interrupt::interruptible;
+use fs_core::ops::device_size::Unreported;
+use fs_core::types::attr::Capabilities;
+use fuse::{FuseNodeId, InFlightRequests, RequestSummary};
+use fuse_mount::bounded::{self, UnmountInterrupt};
+use fuse_mount::takeover::{SyncCheck, Tracker};
+use futures_util::future::{Either, OptionFuture, join, select};
+use mounts::restart::Takeover;
+use node::error::NOT_UNDERSTOOD;
+use node::runtime::ClusterHandle;
+use rustix::io::Errno;
+use serde::Serialize;
+use serde_json::Value;
+use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
+use tokio::net::UnixStream;
+use tokio::time::timeout;
+
+use crate::server::copies::TreeCopies;
+use crate::server::directory_locks::DirectoryLocks;
+use crate::server::events::program;
+use crate::server::faults::FaultPublisher;
+use crate::server::file_locks::LockLister;
+use crate::server::guardian_handle::GuardianHandle;
+use crate::server::mount_watch::MountWatch;
+use crate::server::restart::DaemonRestart;
+use crate::server::scrub::ScrubRunner;
+use crate::server::services::MountServices;
+use crate::server::usage::UsageMeter;
+use crate::server::{activity, quota_usage, roster, symptoms, trees};
+use crate::system::settings::Settings;
+
+/// How long an unprivileged client may take to send a request or to read the reply. It occupies one of the limited
+/// connections meanwhile.
+const CLIENT_TIMEOUT: Duration = Duration::from_secs(10);
+/// FUSE requests that have waited less than this are not listed, because a busy mount always has some.
+const LISTED_WAIT_MIN: Duration = Duration::from_secs(1);
+/// How long a report and a change wait for the name and the version of a node that has just joined.
+const REPORT_NAMES_MAX: Duration = Duration::from_secs(1);
+const CHANGE_NAMES_MAX: Duration = Duration::from_secs(5);
+
+/// The share of a reply's line that one list of faults may take.
+const FAULTS_BYTES_MAX: usize = 30 << 10;
+
+/// This many process IDs fit into `FAULTS_BYTES_MAX`.
+const PROCESSES_MAX: usize = FAULTS_BYTES_MAX / 8;
+
+/// How often `sync` checks whether page writeback has finished.
+const WRITEBACK_POLL: Duration = Duration::from_millis(5);
+
+/// Executes control commands, and holds the parts of the daemon that they need.
+pub(crate) struct ControlServer {
+    pub(crate) fs: Arc<Fs>,
+    pub(crate) cache: Arc<fuse_mount::coherence::KernelCache>,
+    pub(crate) handlers: Weak<fuse_mount::handlers::Handlers>,
+    pub(crate) requests: Arc<InFlightRequests>,
+    pub(crate) mount_watch: Arc<MountWatch>,
+    pub(crate) settings: Settings,
+    pub(crate) services: Arc<MountServices>,
+    pub(crate) device: PathBuf,
+    pub(crate) mounted_on: PathBuf,
+    /// `None`: this mount is not a cluster member.
+    pub(crate) cluster: Option<ClusterHandle>,
+    pub(crate) tracker: Option<Arc<Tracker>>,
+    pub(crate) directory_locks: Option<DirectoryLocks>,
+    /// `None`: the mount cannot outlive this daemon.
+    pub(crate) restart: Option<Arc<DaemonRestart>>,
+    pub(crate) takeover: Option<Takeover>,
+    pub(crate) faults: FaultPublisher,
+    pub(crate) scrubber: Arc<ScrubRunner>,
+    pub(crate) copies: TreeCopies,
+    /// Present if `cluster` is.
+    pub(crate) roster: Option<Arc<roster::RosterKeeper>>,
+    /// The file of the event program's runner. Present if `cluster` is.
+    pub(crate) runner_file: Option<PathBuf>,
+    pub(crate) lock_lister: LockLister,
+    pub(crate) usage: UsageMeter,
+    pub(super) guardian: Weak<GuardianHandle>,
+    /// See [`super::dependents::list_of`].
+    pub(super) stopped_units: PathBuf,
+}
+
+/// The state of a client while one of its requests runs.
+#[derive(Debug, Default)]
+struct ControlClient {
+    /// The client has closed the connection, and does not wait for the reply.
+    has_disconnected: AtomicBool,
+    has_frozen: AtomicBool,
+    /// 0 if it is unknown.
+    pid: u32,
+}
+
+impl ControlServer {
+    /// Serves the requests of one client until it closes the connection.
+    pub(super) async fn serve_connection(&self, stream: UnixStream, is_root: bool) -> io::Result<()> {
+        let pid = stream.peer_cred()?.pid().map_or(0, i32::unsigned_abs);
+        let (reader, mut writer) = stream.into_split();
+        let mut reader = BufReader::new(reader);
+        loop {
+            let mut line = Vec::new();
+            let mut limited = (&mut reader).take(LINE_MAX_BYTES);
+            let read = limited.read_until(b'\n', &mut line);
+            if is_root {
+                read.await?;
+            } else {
+                timeout(CLIENT_TIMEOUT, read).await??;
+            }
+            if line.is_empty() {
+                return Ok(());
+            }
+            let has_newline = line.ends_with(b"\n");
+            let client = ControlClient { pid, ..ControlClient::default() };
+            let response = pin!(self.dispatch(&line, is_root, &client));
+            // End of file means that the client has given up. The request still runs to its end.
+            let hung_up = pin!(async {
+                let is_eof = reader.fill_buf().await.is_ok_and(<[u8]>::is_empty);
+                client.has_disconnected.store(is_eof, Ordering::Relaxed);
+            });
+            let result = match select(response, hung_up).await {
+                Either::Left((result, _)) => result,
+                Either::Right(((), response)) => response.await,
+            };
+            let outcome = match result {
+                Ok(value) => Outcome::Result(value),
+                Err(error) => Outcome::Error(error),
+            };
+            let mut response = serde_json::to_vec(&Response { version: VERSION, outcome })?;
+            response.push(b'\n');
+            // A client that does not read would occupy one of the limited connections indefinitely.
+            let write_reply = writer.write_all(&response);
+            let written = if is_root {
+                write_reply.await
+            } else {
+                timeout(CLIENT_TIMEOUT, write_reply).await.map_err(io::Error::from).flatten()
+            };
+            if written.is_err() && client.has_frozen.load(Ordering::Relaxed) {
+                // The client has not learnt that its freeze succeeded, so it would never thaw the volume.
+                self.fs.thaw();
+            }
+            written?;
+            if !has_newline {
+                return Ok(());
+            }
+        }
+    }
+
+    async fn dispatch(&self, line: &[u8], is_root: bool, client: &ControlClient) -> Result<Value, ErrorReply> {
+        let not_understood = |error| error_reply(Errno::INVAL, format!("{NOT_UNDERSTOOD}: {error}"));
+        let Request { version, command } = match serde_json::from_slice(line) {
+            Ok(request) => request,
+            Err(error) if error.to_string().starts_with("unknown variant") => {
+                let ExtendedRequest { version, command } = serde_json::from_slice(line).map_err(not_understood)?;
+                check_request(version, is_root || !command.needs_root())?;
+                return self.dispatch_extended(command, is_root, client).await;
+            }
+            Err(error) => return Err(not_understood(error)),
+        };
+        check_request(version, is_root || !command.needs_root())?;
+        match command {
+            Command::Nodes => {
+                self.cluster()?.until_members_are_known(REPORT_NAMES_MAX).await;
+                let report = self.cluster()?.report(&self.fs).await;
+                serde_json::to_value(report).map_err(|error| error_reply(Errno::IO, error.to_string()))
+            }
+            Command::Locks => {
+                let locks = self.cluster()?.locks(self.waiting()).await;
+                serde_json::to_value(locks).map_err(|error| error_reply(Errno::IO, error.to_string()))
+            }
+            Command::Bury { node } => self.cluster()?.confirm_dead(&node).await.map(|()| Value::Null),
+            Command::Thaw => self.thaw().await.map(|()| Value::Null),
+            command => self
+                .until_unmounting(self.execute_fs_command(command, client))
+                .await
+                .map(|reply| if is_root { reply } else { without_secrets(reply) }),
+        }
+    }
+
+    async fn dispatch_extended(
+        &self,
+        command: ExtendedCommand,
+        is_root: bool,
+        client: &ControlClient,
+    ) -> Result<Value, ErrorReply> {
+        if let Some((cluster, limit)) = self.cluster.as_ref().zip(wait_for_names(&command)) {
+            cluster.until_members_are_known(limit).await;
+        }
+        let mount_point = support::shell::word(&self.mounted_on);
+        match command {
+            ExtendedCommand::Service { request } => self.services.handle(request, is_root).await,
+            ExtendedCommand::Services => reply(self.services.overview(is_root).await?),
+            ExtendedCommand::EditServices { edit, dry_run } => reply(self.services.edit(&edit, dry_run).await?),
+            ExtendedCommand::RotateKey { reset } => reply(self.cluster()?.rotate_key(reset).await?),
+            ExtendedCommand::RequestCounts => reply(self.requests.counts()),
+            ExtendedCommand::Activity => reply(activity::activity(&self.fs, &self.requests)),
+            ExtendedCommand::Contention { inode } => {
+                reply(activity::contention(&self.fs, self.cluster()?, inode, is_root.then_some(&self.mounted_on)).await)
+            }
+            ExtendedCommand::Usage => {
+                reply(self.usage.all(self.cluster.as_ref(), is_root.then_some(&self.mounted_on)).await)
+            }
+            ExtendedCommand::Roster => reply(self.roster()?.report().await),
+            ExtendedCommand::Forget { node } => reply(self.roster()?.forget(&node).await?),
+            ExtendedCommand::Readiness => {
+                let none = || error_reply(Errno::OPNOTSUPP, "this node runs no services".to_owned());
+                let manager = self.services.manager().ok_or_else(none)?;
+                let unread = || error_reply(Errno::AGAIN, "this node has not read the service definitions".to_owned());
+                reply(self.cluster()?.service_readiness(manager).ok_or_else(unread)?)
+            }
+            ExtendedCommand::Scrub { request } => reply(self.scrubber.handle(request, is_root).await?),
+            ExtendedCommand::Symptoms => reply(self.symptoms().await),
+            ExtendedCommand::FileLocks { inode } => {
+                let blocked = self.waiting().into_iter().map(|request| request.inode);
+                let mount_point = is_root.then_some(self.mounted_on.as_path());
+                reply(self.lock_lister.all(self.cluster()?, inode, blocked, mount_point).await)
+            }
+            ExtendedCommand::Quotas => {
+                let late = || error_reply(Errno::TIMEDOUT, "the volume is blocked; see 'lunfs status'".to_owned());
+                reply(self.until_unmounting(quota_usage::fullest(&self.fs)).await?.ok_or_else(late)?)
+            }
+            ExtendedCommand::RecordCommand { user, line } => {
+                self.record_command(&user, &line).await;
+                Ok(Value::Null)
+            }
+            ExtendedCommand::Takeover => reply(&self.takeover),
+            ExtendedCommand::LockDirectory { inode, holder, is_sole } => {
+                let is_awaited = || !client.has_disconnected.load(Ordering::Relaxed);
+                reply(self.directory_locks()?.lock(FuseNodeId(inode), (holder, is_sole), is_awaited).await?)
+            }
+            ExtendedCommand::UnlockDirectory { holder } => reply(self.directory_locks()?.unlock(holder).await?),
+            ExtendedCommand::Affected { directories } => reply(self.affected(directories).await?),
+            ExtendedCommand::CopyTree { source, scratch, is_point_in_time } => {
+                reply(self.copies.step(source, scratch, is_point_in_time).await?)
+            }
+            ExtendedCommand::Space => {
+                let space = self.until_unmounting(self.space()).await?;
+                let mut space = reply(space)?;
+                if let Some(volume) = space.get_mut("volume").filter(|_| !is_root) {
+                    *volume = without_secrets(volume.take());
+                }
+                Ok(space)
+            }
+            ExtendedCommand::Faults => {
+                let mut faults = self.faults.faults().await;
+                if !is_root {
+                    faults.hide_names();
+                }
+                faults.fit(2 * FAULTS_BYTES_MAX);
+                reply(faults)
+            }
+            ExtendedCommand::Clear => {
+                self.runner_file.as_deref().into_iter().for_each(program::clear_failure);
+                std::fs::remove_file(&self.stopped_units).ok();
+                let late = "the disk does not respond, or this node has no lease; see 'lunfs status'";
+                let mut outcome =
+                    self.faults.clear().await.ok_or_else(|| error_reply(Errno::TIMEDOUT, late.to_owned()))?;
+                outcome.cleared.fit(FAULTS_BYTES_MAX);
+                outcome.remaining.fit(FAULTS_BYTES_MAX);
+                reply(outcome)
+            }
+            ExtendedCommand::Restart { program, ledger_versions } => {
+                let cannot =
+                    "only a shared mount without 'foreground' can be restarted; unmount the volume and mount it again";
+                let restart = self.restart.as_ref().ok_or_else(|| error_reply(Errno::OPNOTSUPP, cannot.to_owned()))?;
+                let stopped = restart.run(program, &ledger_versions).await;
+                stopped.map(|()| Value::Null).map_err(|message| error_reply(Errno::BUSY, message))
+            }
+            ExtendedCommand::Failure => {
+                let has_ended = self.cluster.as_ref().is_some_and(ClusterHandle::has_ended);
+                let cause = self.fs.withdrawn().filter(|cause| !matches!(cause, FsError::Withdrawn));
+                let cause = cause.map(|cause| format!("this node has withdrawn: {}", one_line(&cause)));
+                reply(cause.or_else(|| has_ended.then(|| "this node is no longer a cluster member".to_owned())))
+            }
+            ExtendedCommand::Fencing => reply(self.cluster()?.fence_report(&mount_point)),
+            ExtendedCommand::SetFencing { methods } => {
+                reply(self.cluster()?.set_fencing(&methods, &mount_point).await?)
+            }
+            ExtendedCommand::TestFencing { node } => reply(self.cluster()?.test_fencing(&node).await?),
+            ExtendedCommand::GrowChecked { assume_rescanned } => {
+                let unreported = if assume_rescanned { Unreported::AssumeRescanned } else { Unreported::Refuse };
+                reply(self.until_unmounting(Grown::with(&self.fs, unreported)).await?)
+            }
+            ExtendedCommand::Commit { is_sync: false } => reply(self.until_unmounting(self.fs.commit()).await?),
+            ExtendedCommand::Commit { is_sync: true } => {
+                if let Some(handlers) = self.handlers.upgrade() {
+                    handlers.coherence.await_synced_mappings().await;
+                }
+                self.sync(client).await.map_err(|error| self.unless_replaced(error))
+            }
+            ExtendedCommand::Sync => {
+                self.cache.write_back_all_mappings().await;
+                self.wait_for_writeback(client).await;
+                self.sync(client).await.map_err(|error| self.unless_replaced(error))
+            }
+        }
+    }
+
+    /// Commits, and fails while a loss is on record.
+    async fn sync(&self, client: &ControlClient) -> Result<Value, ErrorReply> {
+        self.until_unmounting(self.fs.sync()).await?;
+        if let Some(tracker) = &self.tracker {
+            tracker.review_all();
+            if tracker.fails_check(SyncCheck::Volume).await != Ok(false) || tracker.refuses(client.pid, [None; 2]).await
+            {
+                let lost = "a daemon has failed, and changes that it had not committed are lost; check the files that \
+                            'lunfs status' lists, and then run 'lunfs clear'";
+                return Err(error_reply(Errno::IO, lost.to_owned()));
+            }
+        }
+        Ok(Value::Null)
+    }
+
+    /// A daemon that has passed its connection on cannot judge a sync, so the client must ask the next one.
+    fn unless_replaced(&self, error: ErrorReply) -> ErrorReply {
+        if self.tracker.as_ref().is_some_and(|tracker| tracker.is_closed()) {
+            return error_reply(Errno::AGAIN, "the daemon is being replaced; try again".to_owned());
+        }
+        error
+    }
+
+    async fn symptoms(&self) -> Symptoms {
+        let last_scrub = OptionFuture::from(self.roster.as_ref().map(roster::RosterKeeper::last_scrub));
+        let (mut symptoms, last_scrub) =
+            join(symptoms::collect(&self.fs, &self.requests, self.cluster.as_ref()), last_scrub).await;
+        symptoms.last_scrub = last_scrub.flatten();
+        symptoms.event_program = self.runner_file.as_deref().map(program::state);
+        symptoms.lacks_guardian = self.tracker.is_some() && !self.guardian.upgrade().is_some_and(|it| it.is_running());
+        super::dependents::report(&self.stopped_units, &mut symptoms);
+        symptoms.keeps_last_scrub = self.roster.is_some();
+        symptoms
+    }
+
+    /// Returns when the event is on the disk, or after one lease.
+    async fn record_command(&self, user: &str, line: &str) {
+        let node = self.cluster.as_ref().map_or_else(|| "this host".to_owned(), |cluster| cluster.identity().0);
+        let notice = Notice::new("command", &node, &Event::command(user, &node, line));
+        tracing::info!("{}", notice.text);
+        if let Some(cluster) = &self.cluster {
+            cluster.log_notice(notice);
+            cluster.flush_events().await;
+        }
+    }
+
+    /// Runs filesystem operations whose lock requests an unmount interrupts.
+    async fn until_unmounting<T>(
+        &self,
+        work: impl Future<Output = Result<T, FsError>> + Send,
+    ) -> Result<T, ErrorReply> {
+        let result = interruptible(Box::new(UnmountInterrupt(Arc::clone(&self.fs))), work).await;
+        result.map_err(|error| ErrorReply { errno: error.errno(), message: one_line(&error) })
+    }
+
+    /// The FUSE requests that have been waiting for at least `LISTED_WAIT_MIN`.
+    fn waiting(&self) -> Vec<WaitingRequest> {
+        let waiting = |(request, waited): (RequestSummary, Duration)| WaitingRequest {
+            call: request.call.to_owned(),
+            inode: if request.node == FuseNodeId::ROOT { self.fs.root().get() } else { request.node.0 },
+            process: request.pid,
+            waits_ms: u64::try_from(waited.as_millis()).unwrap_or(u64::MAX),
+        };
+        self.requests.waiting(LISTED_WAIT_MIN).into_iter().map(waiting).collect()
+    }
+
+    fn cluster(&self) -> Result<&ClusterHandle, ErrorReply> {
+        let none = "this mount is not a cluster member: the volume has no cluster area (see 'lunfs adopt'), or the mount does not write to the device";
+        self.cluster.as_ref().ok_or_else(|| error_reply(Errno::OPNOTSUPP, none.to_owned()))
+    }
+
+    fn directory_locks(&self) -> Result<&DirectoryLocks, ErrorReply> {
+        let none = "only a shared mount with the native transport can lock a directory";
+        self.directory_locks.as_ref().ok_or_else(|| error_reply(Errno::OPNOTSUPP, none.to_owned()))
+    }
+
+    async fn affected(&self, directories: Vec<u64>) -> Result<Option<Affected>, ErrorReply> {
+        let found = self.tracker.as_ref().filter(|it| !it.has_new_loss()).and_then(|tracker| tracker.affected());
+        let Some((processes, inodes)) = found.filter(|it| it.0.len() <= PROCESSES_MAX) else { return Ok(None) };
+        let above = trees::above(&self.fs, directories.into_iter().map(FuseNodeId).collect(), Vec::from_iter(inodes));
+        let above = self.until_unmounting(async { Ok(above.await) }).await?;
+        let affected = Affected { processes, directories: above.into_iter().map(|node| node.0).collect() };
+        Ok(Some(affected))
+    }
+
+    fn roster(&self) -> Result<&Arc<roster::RosterKeeper>, ErrorReply> {
+        self.cluster()?;
+        self.roster
+            .as_ref()
+            .ok_or_else(|| error_reply(Errno::OPNOTSUPP, "this mount keeps no list of nodes".to_owned()))
+    }
+
+    async fn thaw(&self) -> Result<(), ErrorReply> {
+        if !self.fs.thaw() {
+            let message = match (self.frozen_by().await, self.fs.is_frozen()) {
+                (Some(node), _) => format!("node {node} has frozen the volume: thaw it there with 'lunfs thaw'"),
+                (None, true) => "another node has frozen the volume: thaw it there with 'lunfs thaw'".to_owned(),
+                (None, false) => {
+                    "the volume is not frozen. A freeze ends when the freezing node fails or unmounts, so a snapshot taken since may be inconsistent".to_owned()
+                }
+            };
+            return Err(error_reply(Errno::INVAL, message));
+        }
+        if let Some(cluster) = &self.cluster {
+            cluster.log_own("volume_thawed", "thawed the volume");
+        }
+        self.mount_watch.recheck();
+        Ok(())
+    }
+
+    /// The name of the peer that has frozen the volume, if any.
+    async fn frozen_by(&self) -> Option<String> {
+        self.cluster.as_ref()?.freezer(&self.fs).await
+    }
+
+    /// Executes a command that concerns the filesystem and not the cluster.
+    async fn execute_fs_command(&self, command: Command, client: &ControlClient) -> Result<Value, FsError> {
+        match command {
+            Command::Nodes | Command::Locks | Command::Bury { .. } | Command::Thaw => {
+                return Err(FsError::Bug("a cluster command reached the filesystem dispatcher"));
+            }
+            Command::Volume => return value(self.space().await?.volume),
+            Command::Journals { add } => return value(Journals::of(&self.fs, add).await?),
+            Command::Grow => return value(Grown::by(&self.fs).await?),
+            Command::Label { .. } if self.fs.is_frozen() => return Err(FsError::Frozen),
+            Command::Label { label } => self.fs.set_label(label.as_bytes(), Capabilities::ALL).await?,
+            Command::Trim { start_bytes, len_bytes, min_bytes } => {
+                let is_awaited = || !client.has_disconnected.load(Ordering::Relaxed);
+                let trimmed = self.fs.trim(start_bytes, len_bytes, min_bytes, Capabilities::ALL, &is_awaited).await?;
+                return value(Trimmed { trimmed_bytes: trimmed });
+            }
+            Command::Freeze => {
+                self.fs.freeze().await?;
+                client.has_frozen.store(true, Ordering::Relaxed);
+                if let Some(cluster) = &self.cluster {
+                    cluster.log_own("volume_frozen", "froze the volume");
+                }
+            }
+            Command::ReadOnly { read_only } => {
+                let _paused = self.mount_watch.pause().await;
+                self.fs.set_read_only(read_only).await?;
+            }
+        }
+        Ok(Value::Null)
+    }
+
+    /// Waits for the page writeback requests that have arrived. A kernel that sends no SYNCFS may return from syncfs(2)
+    /// without waiting for them.
+    async fn wait_for_writeback(&self, client: &ControlClient) {
+        // Before Linux 6.16, a page that was dirtied again during writeback is sent after the first copy is answered.
+        for _ in 0..2 {
+            tokio::time::sleep(WRITEBACK_POLL).await;
+            let began = Instant::now();
+            let is_writeback = |(request, _): &(RequestSummary, Duration)| request.call == "WRITE" && request.pid == 0;
+            while !client.has_disconnected.load(Ordering::Relaxed)
+                && self.requests.waiting(began.elapsed()).iter().any(is_writeback)
+            {
+                tokio::time::sleep(WRITEBACK_POLL).await;
+            }
+        }
+    }
+
+    async fn space(&self) -> Result<Space, FsError> {
+        let current = bounded::run(&self.fs, |fs| async move { Ok((fs.statfs().await?, fs.label().await?)) }).await?;
+        let is_stale = current.is_none() || self.cluster.as_ref().is_some_and(ClusterHandle::awaits_recovery);
+        let (space, label) = current.unwrap_or_else(|| (self.fs.known_statfs(), self.fs.known_label()));
+        let volume = Volume {
+            device: self.device.clone(),
+            mounted_on: self.mounted_on.clone(),
+            pid: std::process::id(),
+            label,
+            block_size_bytes: space.block_size_bytes,
+            blocks_total: space.blocks_total,
+            blocks_free: space.blocks_free,
+            inodes_used: space.inodes_used,
+            read_only: self.fs.is_read_only(),
+            frozen: self.fs.is_frozen(),
+            frozen_by: self.frozen_by().await,
+            settings: self.settings.clone(),
+        };
+        Ok(Space { volume, is_stale })
+    }
+}
+
+/// How long `command` waits for the name and the version of a node that has just joined; `None` if it needs neither.
+const fn wait_for_names(command: &ExtendedCommand) -> Option<Duration> {
+    use ExtendedCommand as C;
+    match command {
+        C::Roster | C::Services | C::Fencing | C::Contention { .. } | C::FileLocks { .. } => Some(REPORT_NAMES_MAX),
+        C::Service { request: ServiceRequest::List } => Some(REPORT_NAMES_MAX),
+        C::Service { request: ServiceRequest::Review(_) | ServiceRequest::Change(_) } => Some(CHANGE_NAMES_MAX),
+        C::EditServices { .. } | C::Forget { .. } | C::GrowChecked { .. } => Some(CHANGE_NAMES_MAX),
+        C::RotateKey { .. } | C::SetFencing { .. } | C::TestFencing { .. } => Some(CHANGE_NAMES_MAX),
+        _ => None,
+    }
+}
+
+fn check_request(version: u32, is_permitted: bool) -> Result<(), ErrorReply> {
+    if version != VERSION {
+        let message =
+            format!("control protocol version {version} is not supported; this daemon uses version {VERSION}");
+        return Err(error_reply(Errno::PROTONOSUPPORT, message));
+    }
+    if !is_permitted {
+        return Err(error_reply(Errno::PERM, "only root can run this command; use sudo".to_owned()));
+    }
+    Ok(())
+}
+
+fn value(answer: impl Serialize) -> Result<Value, FsError> {
+    serde_json::to_value(answer).map_err(|_| FsError::Bug("a control reply cannot be serialised"))
+}
+
+fn reply(answer: impl Serialize) -> Result<Value, ErrorReply> {
+    serde_json::to_value(answer).map_err(|error| error_reply(Errno::IO, error.to_string()))
+}
+
+/// Removes the fence agent's options, which may include a password, from the settings in a [`Volume`].
+fn without_secrets(mut reply: Value) -> Value {
+    if let Some(Value::String(option)) = reply.pointer_mut("/settings/fence") {
+        option.truncate(option.find(',').unwrap_or(option.len()));
+    }
+    reply
+}
+
+fn error_reply(errno: Errno, message: String) -> ErrorReply {
+    ErrorReply { errno: errno.raw_os_error(), message }
+}

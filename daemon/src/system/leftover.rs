@@ -1,0 +1,138 @@
+//! Finds and detaches *dead mounts*, whose daemon was killed. Every access to them fails, and they hide the directory
+//! below.
+
+use std::io;
+use std::os::unix::fs::{FileTypeExt, MetadataExt};
+use std::path::Path;
+
+use fuse::syscall;
+use mounts::mountinfo::{self, FsId, Mount};
+use mounts::registry::{Registered, State};
+use mounts::{connection, target};
+use node::error::MountError;
+use rustix::mount::UnmountFlags;
+
+/// Detaches the dead lunfs mounts on the mount point.
+///
+/// # Errors
+/// One of them cannot be unmounted.
+pub fn clear_target(point: &Path) -> Result<(), MountError> {
+    // Dead mounts can be stacked. mountinfo is read again each time, because a lazy unmount may remove several.
+    while let Some(dead) = read()?.iter().rev().find(|mount| mount.point == point && is_dead(mount)) {
+        detach(dead)?;
+    }
+    Ok(())
+}
+
+/// The dead lunfs mount that is visible at the mount point, if any.
+#[must_use]
+pub fn dead_at(point: &Path) -> Option<Mount> {
+    let mounts = mountinfo::read().ok()?;
+    mountinfo::at(&mounts, point).filter(|mount| is_dead(mount)).cloned()
+}
+
+/// The visible lunfs mounts that fail every access, because their daemon is gone or is exiting.
+#[must_use]
+pub fn failing() -> Vec<Mount> {
+    let mounts = mountinfo::read().unwrap_or_default();
+    let is_served =
+        |mount: &Mount| Registered::of(mount.fs).is_some_and(|daemon| daemon.record.state == State::Serving);
+    let visible = mounts.iter().filter(|mount| mount.is_ours() && mountinfo::at(&mounts, &mount.point) == Some(mount));
+    visible.filter(|mount| !is_served(mount) && is_without_daemon(&mount.point)).cloned().collect()
+}
+
+/// If the lunfs mount at the mount point already fails every access, waits for its daemon to exit. Returns whether
+/// there was such a mount.
+///
+/// # Errors
+/// mountinfo or the daemon's record cannot be read.
+pub fn wait_for_dying(point: &Path) -> Result<bool, MountError> {
+    let mounts = read()?;
+    let Some(mount) = mountinfo::at(&mounts, point).filter(|mount| mount.is_ours()) else { return Ok(false) };
+    if !is_without_daemon(point) {
+        return Ok(false);
+    }
+    if let Some(daemon) = Registered::of(mount.fs) {
+        daemon.wait().map_err(MountError::system("waiting for the previous daemon to exit"))?;
+    }
+    Ok(true)
+}
+
+/// Waits for the exit of a killed daemon whose mount covers the mount point. Its guardian keeps the connection open, so
+/// the mount may still answer from the kernel's caches.
+pub(crate) fn wait_for_killed(point: &Path) -> Result<(), MountError> {
+    let mounts = read()?;
+    let daemon =
+        mountinfo::at(&mounts, point).filter(|mount| mount.is_ours()).and_then(|mount| Registered::of(mount.fs));
+    if let Some(daemon) = daemon.filter(|daemon| fuse::is_killed(daemon.record.pid)) {
+        let reason = format!("for the killed daemon of this mount point (PID {}) to exit", daemon.record.pid);
+        let _reporting = node::linux::progress::report(move || Some(reason.clone()));
+        daemon.wait().map_err(MountError::system("waiting for the previous daemon to exit"))?;
+    }
+    Ok(())
+}
+
+/// Detaches every lunfs mount of a device. The caller must hold the claim on the device, which proves that they are all
+/// dead.
+///
+/// # Errors
+/// One of them cannot be unmounted.
+pub fn clear_device(device: &Path) -> Result<(), MountError> {
+    for mount in read()?.iter().rev().filter(|mount| mount.is_ours() && is_same_device(&mount.source, device)) {
+        detach(mount)?;
+    }
+    Ok(())
+}
+
+/// Whether the kernel has a FUSE superblock on a block device. It can have one without a visible mount, if a process
+/// has a file of it open, or if it is mounted in another mount namespace.
+#[must_use]
+pub fn is_held(device: &Path) -> bool {
+    let Ok(metadata) = std::fs::metadata(device) else { return false };
+    let number = metadata.rdev();
+    let fs = FsId { major: rustix::fs::major(number), minor: rustix::fs::minor(number) };
+    // If fusectl is not mounted, it has to be mounted to find out.
+    metadata.file_type().is_block_device()
+        && connection::is_alive(fs).unwrap_or_else(|| connection::make_visible(fs).is_ok())
+}
+
+fn read() -> Result<Vec<Mount>, MountError> {
+    mountinfo::read().map_err(MountError::system("reading /proc/self/mountinfo"))
+}
+
+/// Whether this is a lunfs mount whose daemon is gone. A hung daemon is still registered, so its mount is not dead, and
+/// is not probed, because the probe could hang.
+fn is_dead(mount: &Mount) -> bool {
+    mount.is_ours() && Registered::of(mount.fs).is_none() && is_without_daemon(&mount.point)
+}
+
+/// Probes with statfs(2), which always reaches the daemon. The kernel could serve stat(2) from its cache.
+fn is_without_daemon(point: &Path) -> bool {
+    rustix::fs::statfs(point).is_err_and(|errno| target::is_dead(&errno.into()))
+}
+
+fn detach(dead: &Mount) -> Result<(), MountError> {
+    tracing::warn!(mount_point = %dead.point.display(), "detaching a stale mount whose daemon has died");
+    // The connection of a dead daemon has ended, unless another process still has it open.
+    if let Err(error) = connection::abort(dead.fs) {
+        tracing::debug!(%error, "no FUSE connection to abort");
+    }
+    match syscall::unmount(&dead.point, UnmountFlags::DETACH) {
+        // Already gone, together with a parent mount.
+        Err(error) if error.kind() == io::ErrorKind::InvalidInput => Ok(()),
+        result => result.map_err(|source| MountError::Unmount { path: dead.point.clone(), source }),
+    }
+}
+
+/// Whether two paths refer to the same device or image file.
+fn is_same_device(one: &Path, other: &Path) -> bool {
+    if one == other {
+        return true;
+    }
+    let (Ok(one), Ok(other)) = (std::fs::metadata(one), std::fs::metadata(other)) else { return false };
+    if one.rdev() != 0 || other.rdev() != 0 {
+        one.rdev() == other.rdev()
+    } else {
+        (one.dev(), one.ino()) == (other.dev(), other.ino())
+    }
+}

@@ -1,7 +1,0 @@
-//! Implements the helpers that mount(8) and umount(8) call.
-
-mod drain;
-pub mod remount;
-pub mod umount;
-
-pub use crate::system::*;

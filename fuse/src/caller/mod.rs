@@ -1,0 +1,21 @@
+//! Inspects, through /proc, the thread that waits for the reply to a FUSE request. All calls may block.
+//!
+//! `syscall` parses /proc/PID/syscall and has the table of system calls. `thread` finds out which call a thread is
+//! in, `state` whether it runs or sleeps, `program` which program it runs,
+//! and `buffer` where the buffer of its read or write is. The transport,
+//! [`crate`], reads credentials and pending signals itself, and `programs` searches whole processes.
+
+mod buffer;
+mod program;
+mod state;
+mod syscall;
+mod thread;
+
+pub use buffer::DataRequest;
+pub use buffer::Destination;
+pub use program::{Manager, is_lunfs, is_mount_command};
+pub use state::is_io_worker;
+pub use state::{ThreadState, WaitChannel};
+pub use thread::{
+    is_in_exchange, is_in_read, is_in_rename, is_in_stat, is_in_sync, only_checks_permissions, truncates_in_write,
+};

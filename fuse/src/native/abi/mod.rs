@@ -1,0 +1,36 @@
+//! The constants of FUSE 7.45, `HAS_SYNCFS` of 7.47, and the structures that the transport uses.
+//!
+//! Source: include/uapi/linux/fuse.h. All opcodes are declared, so that any request can be named. Integers are in the
+//! host's byte order. No structure has implicit padding, and each size is checked at compile time.
+#![allow(dead_code)] // Flags and fields are declared even if nothing reads them.
+
+pub mod flags;
+pub mod opcode;
+pub mod replies;
+pub mod requests;
+
+/// The major version of the protocol.
+pub const MAJOR: u32 = 7;
+/// The newest supported minor version.
+pub const MINOR: u32 = 45;
+/// The oldest supported minor version, that of Linux 5.4. Older ones have structures of other sizes.
+pub const MINOR_OLDEST: u32 = mounts::features::FUSE_MINOR_OLDEST;
+
+/// The bit of a request ID that marks an INTERRUPT. The other bits are the ID of the interrupted request.
+pub const UNIQUE_INTERRUPT: u64 = 1;
+/// The bit of a request ID that marks a resent request, which may have crashed an earlier server. It is part of the ID.
+pub const UNIQUE_RESEND: u64 = 1 << 63;
+
+/// Smallest buffer that may be used for reading requests, in bytes.
+pub const READ_BUFFER_MIN_BYTES: usize = 8192;
+
+/// The alignment of records in replies and extensions, in bytes.
+pub const RECORD_ALIGN_BYTES: usize = 8;
+
+/// Checks the sizes of structures.
+macro_rules! sizes {
+    ($($structure:ident = $bytes:literal),* $(,)?) => {
+        const _: () = { $( assert!(size_of::<$structure>() == $bytes, stringify!($structure)); )* };
+    };
+}
+use sizes;

@@ -1,0 +1,402 @@
+//! Sends FUSE notifications, with which the daemon invalidates or accesses the kernel's caches.
+//!
+//! Most of them wait for kernel locks that requests in flight may hold. So they need dedicated threads: never send one
+//! on a thread that serves requests, or under a lock that a handler may need. A daemon sends those through its
+//! [proxy](crate::proxy).
+
+use std::collections::HashMap;
+use std::io;
+use std::ops::Range;
+use std::os::fd::{AsFd, OwnedFd};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::mpsc::{Receiver, Sender, channel};
+use std::sync::{Arc, Weak};
+
+use mounts::features;
+use parking_lot::Mutex;
+use rustix::event::{PollFd, PollFlags, Timespec};
+use zerocopy::IntoBytes;
+
+use super::super::{FuseNodeId, FuseProtocol};
+use super::abi::flags::{inval_entry, notify};
+use super::abi::replies::{
+    NotifyDeleteOut, NotifyInvalEntryOut, NotifyInvalInodeOut, NotifyPruneOut, NotifyRetrieveOut, NotifyStoreOut,
+};
+use super::channel::FuseChannel;
+use super::intercept::Interceptor;
+use super::late_writes::LateWrites;
+use super::readers::Readers;
+use crate::proxy::{self, CallKind};
+
+/// The request ID in the header of a notification.
+const NO_REQUEST: u64 = 0;
+
+/// The minor versions of FUSE that have introduced these notifications.
+const MINOR_INC_EPOCH: u32 = 44;
+const MINOR_PRUNE: u32 = 45;
+
+/// The maximum number of inodes that are invalidated concurrently.
+const INVALIDATION_THREADS_MAX: usize = 256;
+
+/// Data that was retrieved from the page cache.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Pages {
+    /// The file offset of the data, in bytes.
+    pub offset_bytes: u64,
+    /// The contiguous cached data from that offset on; may be empty.
+    pub data: Vec<u8>,
+}
+
+/// The RETRIEVE notifications that await the kernel's NOTIFY_REPLY.
+#[derive(Debug, Default)]
+pub struct Retrievals {
+    last: AtomicU64,
+    /// The number of notifications of any kind that are being sent.
+    sending: AtomicU64,
+    waiting: Mutex<HashMap<u64, Sender<Pages>>>,
+}
+
+impl Retrievals {
+    /// Delivers a NOTIFY_REPLY to the thread that waits for it.
+    pub(super) fn arrived(&self, unique: u64, pages: Pages) {
+        if let Some(sender) = self.waiting.lock().remove(&unique) {
+            // The receiver may have stopped waiting.
+            sender.send(pages).ok();
+        }
+    }
+
+    /// Fails all pending retrievals, because the session has ended.
+    pub(super) fn end(&self) {
+        self.waiting.lock().clear();
+    }
+}
+
+/// Sends notifications to the kernel. Most methods can block on a request in flight, so do not call them from a handler
+/// or under a lock that a handler may need.
+#[derive(Debug, Clone)]
+pub struct Notifier {
+    channel: Arc<FuseChannel>,
+    retrievals: Arc<Retrievals>,
+    readers: Option<Arc<Readers>>,
+    late: Option<Arc<LateWrites>>,
+    protocol: FuseProtocol,
+    aliases: Option<Weak<dyn Interceptor>>,
+}
+
+#[allow(clippy::missing_errors_doc)] // All return the kernel's error. Their comments explain the meaningful ones.
+impl Notifier {
+    pub fn new(channel: Arc<FuseChannel>, retrievals: Arc<Retrievals>) -> Self {
+        Self { channel, retrievals, readers: None, late: None, protocol: FuseProtocol::default(), aliases: None }
+    }
+
+    /// Makes the notifier translate the service's node IDs into the kernel's.
+    pub(super) fn with_aliases(self, interceptor: Option<&Arc<dyn Interceptor>>) -> Self {
+        Self { aliases: interceptor.map(Arc::downgrade), ..self }
+    }
+
+    /// The kernel's ID of `node`. ENOENT if it knows another file by that number.
+    pub fn id_of(&self, node: FuseNodeId) -> io::Result<u64> {
+        let id = self.aliases.as_ref().and_then(Weak::upgrade).map_or(Some(node), |aliases| aliases.id_of(node));
+        Ok(id.ok_or(rustix::io::Errno::NOENT)?.0)
+    }
+
+    /// Whether a notification is in flight.
+    pub fn is_busy(&self) -> bool {
+        self.retrievals.sending.load(Ordering::SeqCst) > 0
+    }
+
+    /// Lets the notifier wait for queued requests, and for the `late` writes of a kernel that has those.
+    pub(super) fn with_order(
+        self,
+        protocol: FuseProtocol,
+        readers: Option<Arc<Readers>>,
+        late: Option<Arc<LateWrites>>,
+    ) -> Self {
+        Self { readers, late, protocol, ..self }
+    }
+
+    /// The features that the native transport has negotiated.
+    pub const fn protocol(&self) -> FuseProtocol {
+        self.protocol
+    }
+
+    /// A notifier for a connection that another process serves.
+    pub fn from_fd(fuse: OwnedFd) -> Self {
+        Self::new(Arc::new(FuseChannel::new(fuse)), Arc::default())
+    }
+
+    /// Whether the connection has been unmounted or aborted. No request is pending then.
+    pub fn is_disconnected(&self) -> bool {
+        let mut fds = [PollFd::new(&*self.channel, PollFlags::empty())];
+        let now = Timespec { tv_sec: 0, tv_nsec: 0 };
+        rustix::event::poll(&mut fds, Some(&now)).is_ok() && fds[0].revents().contains(PollFlags::ERR)
+    }
+
+    /// Another descriptor of the same connection, for [`Notifier::from_fd`]. The connection lasts as long as one is
+    /// open.
+    pub fn descriptor(&self) -> io::Result<OwnedFd> {
+        self.channel.as_fd().try_clone_to_owned()
+    }
+
+    /// A new open file description of the same connection. Closing it fails no request.
+    pub fn clone_connection(&self) -> io::Result<OwnedFd> {
+        self.channel.of_same_connection()?.as_fd().try_clone_to_owned()
+    }
+
+    /// Sends a notification that waits for no request.
+    fn send(&self, kind: i32, parts: &[&[u8]]) -> io::Result<()> {
+        self.counted(|| self.channel.send(NO_REQUEST, kind, parts))
+    }
+
+    /// Sends a notification that takes a page or inode lock, which a request may hold.
+    fn send_locking(&self, kind: i32, parts: &[&[u8]]) -> io::Result<()> {
+        self.counted(|| match proxy::call(CallKind::Notification, &[&[kind.as_bytes()], parts].concat()) {
+            Some(sent) => sent.map(drop),
+            None => self.channel.send(NO_REQUEST, kind, parts),
+        })
+    }
+
+    /// The proxy's side of a notification.
+    pub fn execute(fuse: OwnedFd, request: &[u8]) -> io::Result<()> {
+        let (kind, body) = request.split_first_chunk().ok_or(io::ErrorKind::InvalidData)?;
+        FuseChannel::new(fuse).send(NO_REQUEST, i32::from_ne_bytes(*kind), &[body])
+    }
+
+    fn counted(&self, send: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
+        self.retrievals.sending.fetch_add(1, Ordering::SeqCst);
+        let sent = send();
+        self.retrievals.sending.fetch_sub(1, Ordering::SeqCst);
+        sent
+    }
+
+    /// Invalidates the attributes, and the pages of a range; a length of 0 extends to EOF. The kernel first writes back
+    /// dirty mapped pages. Waits for every request in flight that has locked one of the pages.
+    ///
+    /// ENOENT: the kernel does not have the inode, perhaps because the reply to its LOOKUP is still in flight.
+    pub fn invalidate_pages(&self, node: FuseNodeId, offset_bytes: u64, len_bytes: u64) -> io::Result<()> {
+        let number = |value| i64::try_from(value).map_err(|_| io::ErrorKind::InvalidInput);
+        let off = number(offset_bytes)?;
+        let len = number(len_bytes)?;
+        self.send_locking(notify::INVAL_INODE, &[NotifyInvalInodeOut { ino: self.id_of(node)?, off, len }.as_bytes()])
+    }
+
+    /// Whether an invalidation can return before its writeback has arrived.
+    pub const fn has_late_writes(&self) -> bool {
+        self.late.is_some()
+    }
+
+    /// Blocks until no writeback of an invalidated range is queued or in flight.
+    pub fn wait_for_late_writes(&self, node: FuseNodeId, range: &Range<u64>) {
+        let Some(late) = &self.late else { return };
+        late.wait(node, range, || self.wait_for_queued(node));
+    }
+
+    /// Returns when the handler of every request that the kernel had queued has started. `node` is any regular file:
+    /// the kernel's reply about it marks the end of the queue. False if the kernel does not know that file.
+    pub fn wait_for_queued(&self, node: FuseNodeId) -> bool {
+        let has_drained = self.retrieve(node, 0, 0).is_ok_and(|mark| mark.recv().is_ok());
+        if let Some(readers) = &self.readers {
+            readers.wait_until_all_dispatched();
+        }
+        has_drained
+    }
+
+    /// Starts to invalidate the attributes and all pages of `nodes`. The receiver gets one message for each inode, and
+    /// is closed after the last. Inodes that wait for a request in flight delay the others only if there are
+    /// [`INVALIDATION_THREADS_MAX`] of them.
+    pub fn start_invalidating(&self, nodes: Vec<FuseNodeId>) -> Receiver<()> {
+        let (invalidated, all) = channel();
+        let threads = nodes.len().min(INVALIDATION_THREADS_MAX);
+        let kernel = self.clone();
+        let nodes = Arc::new(Mutex::new(nodes));
+        let invalidate = move || {
+            loop {
+                let Some(node) = nodes.lock().pop() else { return };
+                // An error means that the kernel has evicted the inode.
+                kernel.invalidate_pages(node, 0, 0).ok();
+                invalidated.send(()).ok();
+            }
+        };
+        for _ in 0..threads {
+            if std::thread::Builder::new().spawn(invalidate.clone()).is_err() {
+                // No further thread can be started, so this one does the work.
+                invalidate();
+                break;
+            }
+        }
+        all
+    }
+
+    /// Invalidates only the attributes. Waits for nothing but an unmount. ENOENT: the kernel does not have the inode.
+    pub fn invalidate_attributes(&self, node: FuseNodeId) -> io::Result<()> {
+        self.send(notify::INVAL_INODE, &[NotifyInvalInodeOut { ino: self.id_of(node)?, off: -1, len: 0 }.as_bytes()])
+    }
+
+    /// Drops a dentry, and detaches the mounts below it. Waits for requests in flight in that directory.
+    ///
+    /// ENOENT: the kernel has not cached the directory or the dentry.
+    pub fn invalidate_entry(&self, parent: FuseNodeId, name: &[u8]) -> io::Result<()> {
+        self.entry(parent, name, 0)
+    }
+
+    /// Makes the kernel revalidate a dentry at its next use. Open files and mounts below it are not affected.
+    pub fn expire_entry(&self, parent: FuseNodeId, name: &[u8]) -> io::Result<()> {
+        self.entry(parent, name, inval_entry::EXPIRE_ONLY)
+    }
+
+    fn entry(&self, parent: FuseNodeId, name: &[u8], flags: u32) -> io::Result<()> {
+        let message = NotifyInvalEntryOut { parent: self.id_of(parent)?, namelen: len(name)?, flags };
+        self.send_locking(notify::INVAL_ENTRY, &[&joined(message.as_bytes(), name)])
+    }
+
+    /// Reports that an entry has been removed, which also notifies the watchers of the directory. ENOENT: the kernel
+    /// has not cached the dentry. EBUSY: it is a mount point. ENOTEMPTY: the kernel has dentries below it.
+    pub fn delete(&self, parent: FuseNodeId, child: FuseNodeId, name: &[u8]) -> io::Result<()> {
+        let message =
+            NotifyDeleteOut { parent: self.id_of(parent)?, child: self.id_of(child)?, namelen: len(name)?, padding: 0 };
+        self.send_locking(notify::DELETE, &[&joined(message.as_bytes(), name)])
+    }
+
+    /// Stores data in the page cache. Data beyond EOF becomes visible once the file is that long, because the kernel
+    /// asks for the size.
+    pub fn store(&self, node: FuseNodeId, offset_bytes: u64, data: &[u8]) -> io::Result<()> {
+        let message = NotifyStoreOut { nodeid: self.id_of(node)?, offset: offset_bytes, size: len(data)?, padding: 0 };
+        self.send_locking(notify::STORE, &[message.as_bytes(), data])
+    }
+
+    /// Requests data from the page cache. The receiver gets it later, or is closed when the session ends. Only the
+    /// native transport can receive it.
+    pub fn retrieve(&self, node: FuseNodeId, offset_bytes: u64, len_bytes: u32) -> io::Result<Receiver<Pages>> {
+        let nodeid = self.id_of(node)?;
+        let unique = self.retrievals.last.fetch_add(1, Ordering::Relaxed).wrapping_add(1);
+        let (sender, receiver) = channel();
+        self.retrievals.waiting.lock().insert(unique, sender);
+        let message =
+            NotifyRetrieveOut { notify_unique: unique, nodeid, offset: offset_bytes, size: len_bytes, padding: 0 };
+        let sent = self.send(notify::RETRIEVE, &[message.as_bytes()]);
+        if sent.is_err() {
+            self.retrievals.waiting.lock().remove(&unique);
+        }
+        sent.map(|()| receiver)
+    }
+
+    /// Makes the kernel resend every request that has no reply. This is for a server that takes over a connection; one
+    /// that still has the requests would serve them twice.
+    pub fn resend(&self) -> io::Result<()> {
+        self.send(notify::RESEND, &[])
+    }
+
+    /// Makes the kernel revalidate every dentry of the mount at its next use. Does not block.
+    ///
+    /// EINVAL: the kernel's FUSE version is older than 7.44.
+    pub fn expire_all_entries(&self) -> io::Result<()> {
+        require(MINOR_INC_EPOCH)?;
+        self.send(notify::INC_EPOCH, &[])
+    }
+
+    /// Makes the kernel evict those of `nodes` that are unused. FORGET requests follow.
+    ///
+    /// EINVAL: the kernel's FUSE version is older than 7.45.
+    pub fn prune(&self, nodes: &[FuseNodeId]) -> io::Result<()> {
+        require(MINOR_PRUNE)?;
+        let count = u32::try_from(nodes.len()).map_err(|_| io::ErrorKind::InvalidInput)?;
+        let message = NotifyPruneOut { count, padding: 0, spare: 0 };
+        let numbers: Vec<u64> = nodes.iter().map(|node| self.id_of(*node).unwrap_or(0)).collect();
+        self.send_locking(notify::PRUNE, &[message.as_bytes(), numbers.as_bytes()])
+    }
+}
+
+/// Fails like a kernel without the notifications of this minor version, if the environment withholds that.
+fn require(minor: u32) -> io::Result<()> {
+    if features::is_withheld(minor) { Err(rustix::io::Errno::INVAL.into()) } else { Ok(()) }
+}
+
+fn len(bytes: &[u8]) -> io::Result<u32> {
+    u32::try_from(bytes.len()).map_err(|_| io::ErrorKind::InvalidInput.into())
+}
+
+/// `message`, followed by the NUL-terminated `name`.
+fn joined(message: &[u8], name: &[u8]) -> Vec<u8> {
+    let mut bytes = Vec::with_capacity(message.len() + name.len() + 1);
+    bytes.extend_from_slice(message);
+    bytes.extend_from_slice(name);
+    bytes.push(0);
+    bytes
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A notifier that writes to a pipe.
+    fn notifier() -> (Notifier, io::PipeReader) {
+        let (reader, writer) = io::pipe().unwrap();
+        let channel = Arc::new(FuseChannel::new(writer.into()));
+        (Notifier::new(channel, Arc::default()), reader)
+    }
+
+    /// Reads one notification: its kind, and the bytes after the header.
+    fn next(reader: &mut io::PipeReader) -> (i32, Vec<u8>) {
+        use std::io::Read;
+        let mut header = [0; 16];
+        reader.read_exact(&mut header).unwrap();
+        let len = u32::from_ne_bytes(header[0..4].try_into().unwrap());
+        assert_eq!(header[8..], [0; 8]);
+        let mut body = vec![0; len as usize - 16];
+        reader.read_exact(&mut body).unwrap();
+        (i32::from_ne_bytes(header[4..8].try_into().unwrap()), body)
+    }
+
+    fn bytes(numbers: &[u64], rest: &[u8]) -> Vec<u8> {
+        let mut bytes: Vec<u8> = numbers.iter().flat_map(|number| number.to_ne_bytes()).collect();
+        bytes.extend_from_slice(rest);
+        bytes
+    }
+
+    fn halves(low: u32, high: u32) -> u64 {
+        u64::from(low) | (u64::from(high) << 32)
+    }
+
+    #[test]
+    #[cfg(target_endian = "little")]
+    fn notifications_match_the_kernel_layout() {
+        let (notifier, mut reader) = notifier();
+        let (node, parent) = (FuseNodeId(7), FuseNodeId::ROOT);
+        notifier.invalidate_pages(node, 4096, 0).unwrap();
+        assert_eq!(next(&mut reader), (2, bytes(&[7, 4096, 0], b"")));
+        notifier.invalidate_attributes(node).unwrap();
+        assert_eq!(next(&mut reader), (2, bytes(&[7, u64::MAX, 0], b"")));
+        notifier.invalidate_entry(parent, b"name").unwrap();
+        assert_eq!(next(&mut reader), (3, bytes(&[1, halves(4, 0)], b"name\0")));
+        notifier.expire_entry(parent, b"name").unwrap();
+        assert_eq!(next(&mut reader), (3, bytes(&[1, halves(4, 1)], b"name\0")));
+        notifier.delete(parent, node, b"x").unwrap();
+        assert_eq!(next(&mut reader), (6, bytes(&[1, 7, 1], b"x\0")));
+        notifier.store(node, 5, b"data").unwrap();
+        assert_eq!(next(&mut reader), (4, bytes(&[7, 5, 4], b"data")));
+        notifier.resend().unwrap();
+        assert_eq!(next(&mut reader), (7, Vec::new()));
+        notifier.expire_all_entries().unwrap();
+        assert_eq!(next(&mut reader), (8, Vec::new()));
+        notifier.prune(&[node, FuseNodeId(9)]).unwrap();
+        assert_eq!(next(&mut reader), (9, bytes(&[2, 0, 7, 9], b"")));
+        assert!(notifier.invalidate_pages(node, u64::MAX, 0).is_err());
+    }
+
+    #[test]
+    fn retrieval_gets_its_pages_or_fails_at_session_end() {
+        let (notifier, mut reader) = notifier();
+        let first = notifier.retrieve(FuseNodeId(7), 0, 10).unwrap();
+        let second = notifier.retrieve(FuseNodeId(7), 0, 10).unwrap();
+        next(&mut reader);
+        let (kind, body) = next(&mut reader);
+        assert_eq!((kind, body.len()), (5, 32));
+        let unique = u64::from_ne_bytes(body[0..8].try_into().unwrap());
+        let pages = Pages { offset_bytes: 0, data: vec![1, 2] };
+        notifier.retrievals.arrived(unique, pages.clone());
+        notifier.retrievals.arrived(unique, pages.clone());
+        assert_eq!(second.recv().unwrap(), pages);
+        notifier.retrievals.end();
+        first.recv().unwrap_err();
+    }
+}
