@@ -30,7 +30,7 @@ fn descriptor() -> NodeDescriptor {
         host: HostProcess { machine: [1; 16], boot: [2; 16], namespaces: 3, start_time: 4, pid: 5 },
         fences: Fences::RESERVATION.with(Fences::SAME_HOST),
         watchdog: Span::ms(6000),
-        is_sole: false,
+        is_single_node: false,
         has_private_layer: false,
         protocols: Protocols::default(),
     }
@@ -43,10 +43,10 @@ fn heartbeat() -> Heartbeat {
         sequence: 1000,
         state: State::Member,
         lease: Lease::DEFAULT,
-        hears: [SlotNo(0), SlotNo(127)].into_iter().collect(),
+        reachable: [SlotNo(0), SlotNo(127)].into_iter().collect(),
         epoch: 77,
         latency: Span(1234),
-        person: descriptor(),
+        descriptor: descriptor(),
     }
 }
 
@@ -54,12 +54,12 @@ fn join_request() -> JoinRequest {
     JoinRequest {
         nonce: Nonce(5),
         sequence: 6,
-        hears: SlotSet(7),
+        reachable: SlotSet(7),
         latency: Span(8),
         withdrawn: true,
         drained: vec![node(1, 2, 3), node(4, 5, 6)],
         in_doubt: vec![true, false],
-        person: descriptor(),
+        descriptor: descriptor(),
     }
 }
 
@@ -78,7 +78,7 @@ fn epoch() -> Epoch {
 
 fn record() -> RegisterRecord {
     let paxos = Register { instance: 42, promised: 300, accepted: Some((133, Epoch { number: 42, ..epoch() })) };
-    RegisterRecord { sequence: 11, nonce: Nonce(50), person: descriptor(), paxos, decided: epoch() }
+    RegisterRecord { sequence: 11, nonce: Nonce(50), descriptor: descriptor(), paxos, decided: epoch() }
 }
 
 fn header() -> Header {
@@ -193,12 +193,14 @@ fn a_torn_write_of_a_register_loses_nothing_that_was_acknowledged() {
 #[test]
 fn descriptor_round_trips_and_long_name_is_truncated() {
     let long = NodeDescriptor { name: "ä".repeat(40), ..descriptor() };
-    let read = Heartbeat::decode(&seal(), 0, &Heartbeat { person: long, ..heartbeat() }.encode(&seal(), 0)).unwrap();
-    assert_eq!(read.person.name, "ä".repeat(32));
-    let single = NodeDescriptor { is_sole: true, protocols: Protocols { oldest: 1, newest: 2 }, ..descriptor() };
     let read =
-        Heartbeat::decode(&seal(), 0, &Heartbeat { person: single.clone(), ..heartbeat() }.encode(&seal(), 0)).unwrap();
-    assert_eq!(read.person, single);
+        Heartbeat::decode(&seal(), 0, &Heartbeat { descriptor: long, ..heartbeat() }.encode(&seal(), 0)).unwrap();
+    assert_eq!(read.descriptor.name, "ä".repeat(32));
+    let single = NodeDescriptor { is_single_node: true, protocols: Protocols { oldest: 1, newest: 2 }, ..descriptor() };
+    let read =
+        Heartbeat::decode(&seal(), 0, &Heartbeat { descriptor: single.clone(), ..heartbeat() }.encode(&seal(), 0))
+            .unwrap();
+    assert_eq!(read.descriptor, single);
 }
 
 proptest! {
@@ -212,7 +214,7 @@ proptest! {
         let kinds = [
             cluster::area::seal::Kind::Header,
             cluster::area::seal::Kind::Claim,
-            cluster::area::seal::Kind::Beat,
+            cluster::area::seal::Kind::Heartbeat,
             cluster::area::seal::Kind::Register,
             cluster::area::seal::Kind::Ring,
         ];

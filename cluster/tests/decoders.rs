@@ -32,7 +32,7 @@ fn descriptor() -> NodeDescriptor {
         host: HostProcess { machine: [1; 16], boot: [2; 16], namespaces: 3, start_time: 4, pid: 5 },
         fences: Fences::RESERVATION,
         watchdog: Span::ms(6000),
-        is_sole: false,
+        is_single_node: false,
         has_private_layer: false,
         protocols: Protocols { oldest: 1, newest: 2 },
     }
@@ -53,20 +53,20 @@ fn records() -> [(Kind, Vec<u8>); 6] {
         sequence: 1000,
         state: State::Member,
         lease: Lease::DEFAULT,
-        hears: SlotSet(7),
+        reachable: SlotSet(7),
         epoch: 77,
         latency: Span(1234),
-        person: descriptor(),
+        descriptor: descriptor(),
     };
     let request = JoinRequest {
         nonce: Nonce(5),
         sequence: 6,
-        hears: SlotSet(7),
+        reachable: SlotSet(7),
         latency: Span(8),
         withdrawn: false,
         drained: vec![node(1), node(2)],
         in_doubt: vec![false, true],
-        person: descriptor(),
+        descriptor: descriptor(),
     };
     let header = Header { seal: SEAL, layout: Layout::SMALL, lease: Lease::DEFAULT, device: b"naa.5000".to_vec() };
     let text = "last words\n".to_owned();
@@ -74,10 +74,10 @@ fn records() -> [(Kind, Vec<u8>); 6] {
     [
         (Kind::Header, header.encode(OFFSET)),
         (Kind::Claim, request.encode(&SEAL, OFFSET)),
-        (Kind::Beat, heartbeat.encode(&SEAL, OFFSET)),
+        (Kind::Heartbeat, heartbeat.encode(&SEAL, OFFSET)),
         (
             Kind::Register,
-            RegisterRecord { sequence: 11, nonce: Nonce(50), person: descriptor(), paxos, decided: epoch }
+            RegisterRecord { sequence: 11, nonce: Nonce(50), descriptor: descriptor(), paxos, decided: epoch }
                 .encode(&SEAL, OFFSET),
         ),
         (Kind::Ring, entry.encode(&SEAL, OFFSET)),
@@ -118,12 +118,12 @@ fn decode(kind: Kind, bytes: &[u8]) -> bool {
             true
         }),
         Kind::Claim => JoinRequest::decode(&SEAL, OFFSET, bytes).is_ok_and(|request| {
-            assert!(is_within_limits(&request.person) && request.drained.len() <= DRAINED_COUNT_MAX);
+            assert!(is_within_limits(&request.descriptor) && request.drained.len() <= DRAINED_COUNT_MAX);
             assert_eq!(JoinRequest::decode(&SEAL, OFFSET, &request.encode(&SEAL, OFFSET)), Ok(request));
             true
         }),
-        Kind::Beat => Heartbeat::decode(&SEAL, OFFSET, bytes).is_ok_and(|heartbeat| {
-            assert!(is_within_limits(&heartbeat.person));
+        Kind::Heartbeat => Heartbeat::decode(&SEAL, OFFSET, bytes).is_ok_and(|heartbeat| {
+            assert!(is_within_limits(&heartbeat.descriptor));
             assert_eq!(Heartbeat::decode(&SEAL, OFFSET, &heartbeat.encode(&SEAL, OFFSET)), Ok(heartbeat));
             true
         }),

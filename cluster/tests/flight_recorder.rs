@@ -27,7 +27,7 @@ fn events_of_a_takeover_are_recorded_in_order() {
     let fencer = |script: &Script| script.nodes.iter().position(|node| node.outputs.iter().any(fences));
     script.run_until("it is fenced", |script| fencer(script).is_some());
     let by = fencer(&script).unwrap();
-    script.handle(by, Input::Fenced { victim: old, rung: FenceMethodKind::Agent, proven: true });
+    script.handle(by, Input::Fenced { victim: old, method: FenceMethodKind::Agent, is_confirmed: true });
     script.run_until("it is recovered", |script| recoverer_of(script, old).is_some());
     let recoverer = recoverer_of(&script, old).unwrap();
     script.nodes[recoverer].engine.note_journal(old, 7);
@@ -58,7 +58,7 @@ fn nodes_with_the_same_name_are_distinguished_by_id() {
     let mut script = Script::new();
     for number in 0..2 {
         let mut config = config(number, Fences::RESERVATION);
-        config.person.name = "web".to_owned();
+        config.descriptor.name = "web".to_owned();
         let node = script.add(config);
         script.run_until("it serves", |script| script.has_lease(node));
     }

@@ -18,7 +18,8 @@ fn pair(fences: Fences) -> Script {
 /// Starts a node on machine `number`, with the boot ID `boot`.
 fn start(script: &mut Script, number: u8, boot: u8, fences: Fences) -> usize {
     let (mut config, index) = (config(number, fences), script.nodes.len());
-    (config.person.host.boot, config.person.host.pid, config.seed) = ([boot; 16], index as u32, 100 + index as u64);
+    (config.descriptor.host.boot, config.descriptor.host.pid, config.seed) =
+        ([boot; 16], index as u32, 100 + index as u64);
     stalls::add(script, config)
 }
 
@@ -72,7 +73,7 @@ fn the_agent_runs_only_if_a_successor_does_not_confirm_the_exit_of_the_daemon() 
         script.nodes[0]
             .outputs
             .iter()
-            .any(|output| matches!(output, Output::Fence { rung: FenceMethodKind::Agent, .. }))
+            .any(|output| matches!(output, Output::Fence { method: FenceMethodKind::Agent, .. }))
     };
     // A late successor is admitted in the epoch of the eviction.
     for (delay_ms, confirms) in (4000..6000).step_by(250).map(|ms| (ms, true)).chain([(0, true), (0, false)]) {
@@ -130,13 +131,13 @@ fn pair_after_a_failed_reservation() -> Script {
     // The agent is not run yet, because a new process on the victim's machine may confirm its exit.
     start(&mut script, 1, 2, Fences::AGENT);
     script.run(1000);
-    script.handle(0, Input::Fenced { victim, rung: FenceMethodKind::Reservation, proven: false });
+    script.handle(0, Input::Fenced { victim, method: FenceMethodKind::Reservation, is_confirmed: false });
     assert_eq!(fence_requests(&script, FenceMethodKind::Agent), 0);
     script
 }
 
-fn fence_requests(script: &Script, method: FenceMethodKind) -> usize {
-    let is_request = |output: &&Output| matches!(output, Output::Fence { rung, .. } if *rung == method);
+fn fence_requests(script: &Script, wanted: FenceMethodKind) -> usize {
+    let is_request = |output: &&Output| matches!(output, Output::Fence { method, .. } if *method == wanted);
     script.nodes[0].outputs.iter().filter(is_request).count()
 }
 

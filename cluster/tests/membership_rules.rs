@@ -89,7 +89,7 @@ fn a_register_write_that_fails_after_the_eviction_leaves_the_slot_in_doubt() {
     script.handle(node, Input::SetLease(Lease::from_ms(3000).unwrap()));
     script.run_until("it proposes", |script| !script.nodes[node].hanging.is_empty());
     script.nodes[node].is_isolated = true;
-    let lost = Output::Expelled { node: old, reason: MembershipLossReason::Evicted };
+    let lost = Output::Evicted { node: old, reason: MembershipLossReason::Evicted };
     script.run_until("it reads its eviction", |script| script.nodes[node].outputs.contains(&lost));
     script.handle(node, Input::Drained);
     script.run(100);
@@ -125,7 +125,7 @@ fn slot_stays_in_doubt_after_the_join_request_is_overwritten() {
         if kind == WriteKind::Register { WriteOutcome::Fails } else { WriteOutcome::Succeeds }
     });
     script.handle(node, Input::SetLease(Lease::from_ms(3000).unwrap()));
-    let lost = Output::Expelled { node: old, reason: MembershipLossReason::RegisterFailed };
+    let lost = Output::Evicted { node: old, reason: MembershipLossReason::RegisterFailed };
     script.run_until("it gives up", |script| script.nodes[node].outputs.contains(&lost));
     script.set_write_policy(node, |_, _| WriteOutcome::Succeeds);
     script.handle(node, Input::Drained);
@@ -191,7 +191,7 @@ fn heartbeat_is_checked_against_the_lease_that_it_states() {
     let mut script = Script::new();
     for number in 0..2 {
         let mut config = config(number, Fences::default());
-        config.person.watchdog = Span::ms(6000);
+        config.descriptor.watchdog = Span::ms(6000);
         let node = script.add(config);
         script.run_until("a node joins", |script| script.has_lease(node));
     }
@@ -241,7 +241,7 @@ fn node_evicted_by_a_new_node_does_not_regain_its_lease() {
 /// Like [`config`], for a node in single-node mode.
 fn single_node_config(number: u8) -> Config {
     let mut config = config(number, Fences::default());
-    config.person.is_sole = true;
+    config.descriptor.is_single_node = true;
     config
 }
 
@@ -286,8 +286,8 @@ fn exited_same_host_peer_is_not_watched_for_a_lease() {
     (script.nodes[0].is_isolated, script.nodes[0].is_stopped) = (true, true);
     let since = script.now;
     let mut same_host = config(1, Fences::SAME_HOST);
-    same_host.person.host.machine = [1; 16];
-    same_host.person.host.boot = [1; 16];
+    same_host.descriptor.host.machine = [1; 16];
+    same_host.descriptor.host.boot = [1; 16];
     let node = script.add(same_host);
     let asks = |script: &Script| {
         script.nodes[node].outputs.iter().any(|output| matches!(output, Output::AskGone { node, .. } if *node == old))
@@ -329,7 +329,7 @@ fn hosts_exclude_each_other_if_either_has_a_private_layer() {
     for private in [0, 1] {
         let with_layer = |number| {
             let mut config = config(number, Fences::default());
-            config.person.has_private_layer = number == private;
+            config.descriptor.has_private_layer = number == private;
             config
         };
         let mut script = Script::new();
@@ -349,7 +349,7 @@ fn hosts_exclude_each_other_if_either_has_a_private_layer() {
 fn node_without_a_common_protocol_reports_it_and_does_not_join() {
     let with_protocols = |number, oldest, newest| {
         let mut config = config(number, Fences::default());
-        config.person.protocols = Protocols { oldest, newest };
+        config.descriptor.protocols = Protocols { oldest, newest };
         config
     };
     let mut script = Script::new();
@@ -386,7 +386,7 @@ fn unnoticed_lease_expiry_is_reported_before_the_renewal() {
     script.complete_reads(0);
     let outputs = &script.nodes[0].outputs;
     assert!(script.has_lease(0));
-    assert!(outputs.contains(&Output::Frozen) && outputs.contains(&Output::Thawed), "{outputs:?}");
+    assert!(outputs.contains(&Output::Suspended) && outputs.contains(&Output::Resumed), "{outputs:?}");
 }
 
 #[test]
@@ -394,7 +394,7 @@ fn twin_does_not_count_as_a_reboot() {
     let mut script = Script::new();
     for number in 0..2 {
         let mut config = config(number, Fences::default());
-        config.person.host.machine = [42; 16];
+        config.descriptor.host.machine = [42; 16];
         let node = script.add(config);
         script.run_until("a node joins", |script| script.has_lease(node));
     }
@@ -406,7 +406,7 @@ fn twin_does_not_count_as_a_reboot() {
     assert!(!recovers(&script, 0, old), "the other one's boot is no proof");
     // A boot that began after the victim's last activity does confirm the fencing.
     let mut again = config(2, Fences::default());
-    again.person.host.machine = [42; 16];
+    again.descriptor.host.machine = [42; 16];
     script.add(again);
     script.run_until("it is recovered", |script| recoverer_of(script, old).is_some());
 }
@@ -416,9 +416,9 @@ fn recovery_after_a_power_off_waits_for_writes_in_flight() {
     let mut script = cluster(2, Fences::AGENT);
     let old = member(&script, 1);
     (script.nodes[1].is_isolated, script.nodes[1].is_stopped) = (true, true);
-    let fenced = |output: &Output| matches!(output, Output::Fence { victim, rung: FenceMethodKind::Agent, .. } if *victim == old);
+    let fenced = |output: &Output| matches!(output, Output::Fence { victim, method: FenceMethodKind::Agent, .. } if *victim == old);
     script.run_until("it is fenced", |script| script.nodes[0].outputs.iter().any(fenced));
-    script.handle(0, Input::Fenced { victim: old, rung: FenceMethodKind::Agent, proven: true });
+    script.handle(0, Input::Fenced { victim: old, method: FenceMethodKind::Agent, is_confirmed: true });
     script.run(Lease::DEFAULT.times().drain().as_ms() - 50);
     assert!(!recovers(&script, 0, old));
     script.run_until("it is recovered", |script| recovers(script, 0, old));
@@ -436,7 +436,7 @@ fn node_rejoins_if_it_notices_its_eviction_after_its_recovery() {
     (script.nodes[1].is_isolated, script.nodes[1].is_stopped) = (true, true);
     let fenced = |output: &Output| matches!(output, Output::Fence { victim, .. } if *victim == old);
     script.run_until("it is fenced", |script| script.nodes[0].outputs.iter().any(fenced));
-    script.handle(0, Input::Fenced { victim: old, rung: FenceMethodKind::Reservation, proven: true });
+    script.handle(0, Input::Fenced { victim: old, method: FenceMethodKind::Reservation, is_confirmed: true });
     script.run_until("it is recovered", |script| recovers(script, 0, old));
     script.handle(0, Input::Recovered { victim: old });
     script.run_until("all is over", |script| script.nodes[0].engine.epoch().victims.is_empty());
@@ -494,7 +494,7 @@ fn recovery_with_reservations_begins_within_four_seconds_of_a_power_cut() {
     script.run_until("it is fenced", |script| fencer(script).is_some());
     script.handle(
         fencer(&script).unwrap(),
-        Input::Fenced { victim: old, rung: FenceMethodKind::Reservation, proven: true },
+        Input::Fenced { victim: old, method: FenceMethodKind::Reservation, is_confirmed: true },
     );
     script.run_until("it is recovered", |script| recoverer_of(script, old).is_some());
     let took = script.now.since(since);
@@ -556,7 +556,7 @@ fn rebooted_machines_do_not_power_off_each_other() {
     script.nodes.iter_mut().for_each(|node| node.is_stopped = true);
     let booted = [0, 1].map(|number| {
         let mut config = config(number, Fences::AGENT);
-        config.person.host.boot = [100 + number; 16];
+        config.descriptor.host.boot = [100 + number; 16];
         script.add(config)
     });
     script.run_until("both serve", |script| booted.iter().all(|node| script.has_lease(*node)));
@@ -599,7 +599,7 @@ fn eight_nodes_restart_after_eight_unrecovered_total_failures() {
         for number in 0..8 {
             boot += 1;
             let mut config = config(number, Fences::default());
-            (config.person.host.boot, config.seed) = ([boot; 16], u64::from(boot));
+            (config.descriptor.host.boot, config.seed) = ([boot; 16], u64::from(boot));
             script.add(config);
         }
         let incarnations = first..script.nodes.len();
@@ -649,7 +649,7 @@ fn equipped_input_takes_effect_only_before_the_join_request() {
     script.run_until("it joins", |script| script.has_lease(node));
     script.handle(node, equipped(Fences::AGENT));
     script.run(1000);
-    let descriptor = script.heartbeat(member(&script, node).slot).unwrap().person;
+    let descriptor = script.heartbeat(member(&script, node).slot).unwrap().descriptor;
     assert_eq!((descriptor.fences, descriptor.watchdog), (Fences::RESERVATION, Span::ms(6000)));
 }
 
@@ -661,7 +661,7 @@ fn a_changed_watchdog_reaches_heartbeat_and_register_without_a_new_epoch() {
     for (has_agent, watchdog) in [(true, Span::ms(91_000)), (false, Span(0))] {
         script.handle_stall(1, StallInput::FencingChanged { has_agent, trusts_silence: false, watchdog });
         script.run(1000);
-        for descriptor in [script.heartbeat(slot).unwrap().person, script.register(slot).person] {
+        for descriptor in [script.heartbeat(slot).unwrap().descriptor, script.register(slot).descriptor] {
             assert_eq!((descriptor.watchdog, descriptor.fences.has(Fences::AGENT)), (watchdog, has_agent));
             assert!(descriptor.fences.has(Fences::RESERVATION));
         }
@@ -674,8 +674,8 @@ fn same_host_cluster(count: u8) -> Script {
     let mut script = Script::new();
     for number in 0..count {
         let mut config = config(number, Fences::SAME_HOST);
-        (config.person.host.machine, config.person.host.boot) = ([1; 16], [1; 16]);
-        config.person.host.pid = u32::from(number) + 1;
+        (config.descriptor.host.machine, config.descriptor.host.boot) = ([1; 16], [1; 16]);
+        config.descriptor.host.pid = u32::from(number) + 1;
         let node = script.add(config);
         script.run_until("a node joins", |script| script.has_lease(node));
     }

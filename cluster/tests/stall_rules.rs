@@ -107,7 +107,7 @@ fn an_operator_confirmation_ends_the_attempt_to_resume() {
 /// Another boot of the machine of node `original`.
 fn clone_of(original: u8, number: u8) -> Config {
     let mut clone = config(number, Fences::default());
-    clone.person.host.machine = config(original, Fences::default()).person.host.machine;
+    clone.descriptor.host.machine = config(original, Fences::default()).descriptor.host.machine;
     clone
 }
 

@@ -110,7 +110,7 @@ fn the_slot_of_a_dead_bootstrapping_node_is_found_without_a_join_request() {
     let heartbeat = Heartbeat {
         nonce: Nonce(5),
         generation: Generation(1),
-        state: State::Founding,
+        state: State::Bootstrapping,
         ..script.heartbeat(own).unwrap()
     };
     let offset = script.layout.slot(slot);

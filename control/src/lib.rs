@@ -87,7 +87,8 @@ pub enum Command {
     Locks,
     /// Evicts a node on the operator's confirmation that it is dead (`lunfs evict`). Its journal is replayed and its
     /// locks are released. No result.
-    Bury {
+    #[serde(rename = "bury")]
+    Evict {
         /// Its name, or slot and generation (`3.1`).
         node: String,
     },
@@ -223,7 +224,8 @@ pub enum ExtendedCommand {
         /// A number of the client's choice.
         holder: u64,
         /// Other holders on this node conflict too.
-        is_sole: bool,
+        #[serde(rename = "is_sole")]
+        is_single_node: bool,
     },
     /// Ends the directory locks of a holder, if it has any. No result.
     UnlockDirectory {
@@ -283,7 +285,7 @@ impl Command {
     pub const fn needs_root(&self) -> bool {
         match self {
             Self::Volume | Self::Nodes | Self::Locks | Self::Journals { add: 0 } => false,
-            Self::Bury { .. } | Self::Freeze | Self::Thaw | Self::Journals { .. } | Self::ReadOnly { .. } => true,
+            Self::Evict { .. } | Self::Freeze | Self::Thaw | Self::Journals { .. } | Self::ReadOnly { .. } => true,
             Self::Grow | Self::Label { .. } | Self::Trim { .. } => true,
         }
     }

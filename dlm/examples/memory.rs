@@ -26,7 +26,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     let before = resident_bytes()?;
     for number in 0..locks {
         let lock = LockId(number + 1);
-        nodes[0].handle(Input::Request { lock, name: name(number), mode: Mode::ProtectedRead, manner: flags })?;
+        nodes[0].handle(Input::Request { lock, name: name(number), mode: Mode::ProtectedRead, flags })?;
         if number % 1024 == 0 {
             run(&mut nodes)?;
         }
@@ -37,7 +37,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     println!("  {} bytes each, with their records at the home", (one - before) / locks);
     for number in 0..locks {
         let lock = LockId(number + 1);
-        nodes[1].handle(Input::Request { lock, name: name(number), mode: Mode::ProtectedRead, manner: flags })?;
+        nodes[1].handle(Input::Request { lock, name: name(number), mode: Mode::ProtectedRead, flags })?;
         if number % 1024 == 0 {
             run(&mut nodes)?;
         }

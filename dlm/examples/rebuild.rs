@@ -41,12 +41,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     for number in 0..locks {
         let name = ResourceName { class: Class(2), number, generation: 1 };
         let node = if number % 2 == 0 { 1 } else { 2 };
-        nodes[node].handle(Input::Request {
-            lock: LockId(number + 1),
-            name,
-            mode: Mode::ProtectedRead,
-            manner: flags,
-        })?;
+        nodes[node].handle(Input::Request { lock: LockId(number + 1), name, mode: Mode::ProtectedRead, flags })?;
         if number % 1024 == 0 {
             run(&mut nodes, 0)?;
         }

@@ -50,7 +50,7 @@ pub fn steps(
     }
     let unlock = held.map(|(lock, _)| Input::Unlock { lock, value: None });
     let flags = RequestFlags { try_only: nonblocking, alternate: None };
-    let request = mode.map(|mode| Input::Request { lock: new_id, name, mode, manner: flags });
+    let request = mode.map(|mode| Input::Request { lock: new_id, name, mode, flags });
     unlock.into_iter().chain(request).collect()
 }
 

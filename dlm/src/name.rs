@@ -38,7 +38,7 @@ impl RangeId {
     ///
     /// A shared request that `yields` is not granted while an earlier, conflicting request waits, unless its owner or
     /// process already holds a range of the resource. As a try-lock it is answered with
-    /// [`InTheWay`](crate::RangeAnswer::InTheWay) and that request. Deadlock detection does not see such a wait, so
+    /// [`Conflict`](crate::RangeAnswer::InTheWay) and that request. Deadlock detection does not see such a wait, so
     /// the caller must limit it. The ID carries the flag because masters of earlier releases do not interpret it.
     #[must_use]
     pub const fn with_flag(sequence: u64, yields: bool) -> Self {

@@ -130,7 +130,7 @@ pub enum RangeAnswer {
     Free,
     /// The result of a test: this lock is the first that conflicts. A try-lock that yields also gets this result, with
     /// the waiting request that precedes it.
-    InTheWay(RangeLock),
+    Conflict(RangeLock),
 }
 
 /// A pending byte-range request.

@@ -86,7 +86,7 @@ fn request_cancelled_while_master_leaves_may_be_granted() {
     net.request(2, 1, name, Mode::ProtectedWrite, false);
     net.run(None);
     let (flags, value) = (RequestFlags::default(), Some(b"new".to_vec()));
-    net.input(2, Input::Convert { lock: LockId(1), mode: Mode::Null, manner: flags, value });
+    net.input(2, Input::Convert { lock: LockId(1), mode: Mode::Null, flags, value });
     net.run(None);
     // Node 1 is granted EX, but becomes the master itself before the grant arrives.
     net.request(1, 1, name, Mode::Exclusive, false);
@@ -107,7 +107,7 @@ fn request_cancelled_while_master_leaves_may_be_granted() {
     assert!(net.spaces[0].may_leave());
     // The next holder receives the LVB.
     net.input(1, Input::Unlock { lock: LockId(1), value: None });
-    net.input(2, Input::Convert { lock: LockId(1), mode: Mode::Exclusive, manner: flags, value: None });
+    net.input(2, Input::Convert { lock: LockId(1), mode: Mode::Exclusive, flags, value: None });
     let outputs = net.run(None);
     let [(2, Output::Granted { value: Some(value), .. })] = &outputs[..] else { panic!("{outputs:?}") };
     assert!(value.valid && value.bytes[..] == *b"new", "{value:?}");
@@ -131,9 +131,12 @@ fn late_reply_to_a_cancelled_range_request_does_not_reach_another_resource() {
         net.request(node, 1, name, Mode::Null, false);
     }
     net.run(None);
-    let (wish, range, manner) = (RangeId(1), ByteRange::WHOLE, RangeFlags::Wait);
-    net.input(1, Input::Range(RangeInput::Lock { wish, name, owner: 1, process: 7, range, exclusive: true, manner }));
-    net.input(1, Input::Range(RangeInput::Cancel { wish }));
+    let (range_id, range, flags) = (RangeId(1), ByteRange::WHOLE, RangeFlags::Wait);
+    net.input(
+        1,
+        Input::Range(RangeInput::Lock { range_id, name, owner: 1, process: 7, range, exclusive: true, flags }),
+    );
+    net.input(1, Input::Range(RangeInput::Cancel { range_id }));
     net.run(Some((0, 1)));
     // Node 0 leaves, and node 2's report makes node 1 rebuild the resource. Both unlock it; node 1 requests another.
     net.input(0, Input::Unlock { lock: LockId(1), value: None });
@@ -166,8 +169,8 @@ fn leaving_masters_reply_to_a_range_cancellation_is_not_a_fault() {
         net.run(None);
     }
     let request = |net: &mut Net, node, id, (first, last)| {
-        let (wish, range, manner) = (RangeId(id), ByteRange::new(first, last).unwrap(), RangeFlags::Wait);
-        let input = RangeInput::Lock { wish, name, owner: 1, process: 7, range, exclusive: true, manner };
+        let (range_id, range, flags) = (RangeId(id), ByteRange::new(first, last).unwrap(), RangeFlags::Wait);
+        let input = RangeInput::Lock { range_id, name, owner: 1, process: 7, range, exclusive: true, flags };
         net.input(node, Input::Range(input));
         net.run(Some((0, 1)));
     };
@@ -183,7 +186,7 @@ fn leaving_masters_reply_to_a_range_cancellation_is_not_a_fault() {
     let record = EpochRecord { epoch: Epoch(2), leaving: vec![members[0]], members, ..EpochRecord::default() };
     (0..3).for_each(|node| net.input(node, Input::Epoch(record.clone())));
     net.run(Some((1, 0)));
-    let granted = |id| (1, Output::Range { wish: RangeId(id), answer: RangeAnswer::Granted });
+    let granted = |id| (1, Output::Range { range_id: RangeId(id), answer: RangeAnswer::Granted });
     assert_eq!(net.run(None), [granted(3)]);
     net.input(2, Input::Range(RangeInput::Release { name, owner: 1 }));
     assert_eq!(net.run(None), [granted(2)]);
@@ -209,7 +212,7 @@ fn leaving_master_tolerates_duplicate_conversion() {
     net.run(None);
     // All members are leaving, so node 0 goes last: it is both the old master and the next one.
     let flags = RequestFlags::default();
-    net.input(1, Input::Convert { lock: LockId(1), mode: Mode::Exclusive, manner: flags, value: None });
+    net.input(1, Input::Convert { lock: LockId(1), mode: Mode::Exclusive, flags, value: None });
     net.input(0, epoch(2));
     net.input(1, epoch(2));
     net.run(Some((1, 0)));
@@ -232,13 +235,13 @@ fn resource_migrates_to_its_sole_user() {
     net.input(0, Input::Unlock { lock: LockId(1), value: None });
     net.run(None);
     for round in 0..4_u8 {
-        net.input(1, Input::Convert { lock: LockId(1), mode: Mode::Exclusive, manner: flags, value: None });
+        net.input(1, Input::Convert { lock: LockId(1), mode: Mode::Exclusive, flags, value: None });
         net.run(None);
-        net.input(1, Input::Convert { lock: LockId(1), mode: Mode::Null, manner: flags, value: Some(vec![round]) });
+        net.input(1, Input::Convert { lock: LockId(1), mode: Mode::Null, flags, value: Some(vec![round]) });
         net.run(None);
     }
     // From here on, node 1 is granted without a message.
-    net.input(1, Input::Convert { lock: LockId(1), mode: Mode::Exclusive, manner: flags, value: None });
+    net.input(1, Input::Convert { lock: LockId(1), mode: Mode::Exclusive, flags, value: None });
     let outputs = std::mem::take(&mut net.outputs);
     assert!(matches!(&outputs[..], [(1, Output::Granted { mode: Mode::Exclusive, .. })]), "{outputs:?}");
     assert_eq!(net.spaces[0].counts().resources, 0);
@@ -267,12 +270,9 @@ fn range_requests_survive_migration() {
     let request = |net: &mut Net, id, owner, (first, last), exclusive| {
         let range = ByteRange::new(first, last).unwrap();
         let (id, flags) = (RangeId(id), RangeFlags::Wait);
-        net.input(
-            1,
-            Input::Range(RangeInput::Lock { wish: id, name, owner, process: 7, range, exclusive, manner: flags }),
-        );
+        net.input(1, Input::Range(RangeInput::Lock { range_id: id, name, owner, process: 7, range, exclusive, flags }));
     };
-    let granted = |id| (1, Output::Range { wish: RangeId(id), answer: RangeAnswer::Granted });
+    let granted = |id| (1, Output::Range { range_id: RangeId(id), answer: RangeAnswer::Granted });
     request(&mut net, 1, 1, (0, 9), false);
     request(&mut net, 2, 2, (5, 9), false);
     assert_eq!(net.run(None), [granted(1), granted(2)]);
@@ -300,7 +300,7 @@ fn late_scan_of_recovered_victim_blocks_nothing() {
     space.handle(Input::Epoch(record)).unwrap();
     space.handle(Input::Scanned { victim, subjects: Subjects::All }).unwrap();
     let (name, flags) = (ResourceName { class: Class(1), number: 1, generation: 1 }, RequestFlags::default());
-    space.handle(Input::Request { lock: LockId(1), name, mode: Mode::Exclusive, manner: flags }).unwrap();
+    space.handle(Input::Request { lock: LockId(1), name, mode: Mode::Exclusive, flags }).unwrap();
     let granted = Output::Granted { lock: LockId(1), mode: Mode::Exclusive, value: None };
     assert_eq!(space.poll_output(), Some(granted));
 }
@@ -318,9 +318,9 @@ fn prepare_migration(net: &mut Net, name: ResourceName, locks: u64) {
     net.input(0, Input::Unlock { lock: LockId(1), value: None });
     net.run(None);
     for _ in 0..3 {
-        net.input(1, Input::Convert { lock: LockId(1), mode: Mode::Exclusive, manner: flags, value: None });
+        net.input(1, Input::Convert { lock: LockId(1), mode: Mode::Exclusive, flags, value: None });
         net.run(None);
-        net.input(1, Input::Convert { lock: LockId(1), mode: Mode::Null, manner: flags, value: None });
+        net.input(1, Input::Convert { lock: LockId(1), mode: Mode::Null, flags, value: None });
         net.run(None);
     }
 }
@@ -331,9 +331,9 @@ fn node_with_pending_request_declines_migration() {
     let name = ResourceName { class: Class(1), number: 1, generation: 1 };
     prepare_migration(&mut net, name, 2);
     let flags = RequestFlags::default();
-    net.input(1, Input::Convert { lock: LockId(1), mode: Mode::ConcurrentRead, manner: flags, value: None });
+    net.input(1, Input::Convert { lock: LockId(1), mode: Mode::ConcurrentRead, flags, value: None });
     net.run(Some((0, 1)));
-    net.input(1, Input::Convert { lock: LockId(2), mode: Mode::ConcurrentRead, manner: flags, value: None });
+    net.input(1, Input::Convert { lock: LockId(2), mode: Mode::ConcurrentRead, flags, value: None });
     let granted = |lock| (1, Output::Granted { lock: LockId(lock), mode: Mode::ConcurrentRead, value: None });
     assert_eq!(net.run(None), [granted(1), granted(2)]);
 }
@@ -345,10 +345,10 @@ fn resource_offered_to_victim_is_blocked_until_recovery() {
     prepare_migration(&mut net, name, 1);
     // Node 1 becomes the master and takes EX, but node 0 learns of neither.
     let flags = RequestFlags::default();
-    net.input(1, Input::Convert { lock: LockId(1), mode: Mode::ConcurrentRead, manner: flags, value: None });
+    net.input(1, Input::Convert { lock: LockId(1), mode: Mode::ConcurrentRead, flags, value: None });
     net.deliver_one(1, 0);
     net.run(Some((1, 0)));
-    net.input(1, Input::Convert { lock: LockId(1), mode: Mode::Exclusive, manner: flags, value: None });
+    net.input(1, Input::Convert { lock: LockId(1), mode: Mode::Exclusive, flags, value: None });
     assert!(matches!(net.outputs.pop(), Some((1, Output::Granted { mode: Mode::Exclusive, .. }))));
     net.request(0, 2, name, Mode::ProtectedRead, false);
     net.streams.clear();
@@ -471,7 +471,7 @@ fn a_request_that_overtakes_waits_only_for_holders() {
         net.run(None);
     }
     let mut is_granted = |lock, mode, flags| {
-        net.input(2, Input::Request { lock: LockId(lock), name, mode, manner: flags });
+        net.input(2, Input::Request { lock: LockId(lock), name, mode, flags });
         net.run(None).iter().any(|(_, output)| matches!(output, Output::Granted { .. }))
     };
     assert!(!is_granted(1, Mode::ProtectedRead, RequestFlags { try_only: true, alternate: None }));
@@ -491,19 +491,19 @@ fn reader_yields_until_the_writer_cancels() {
             let (owner, range, exclusive) = (process.into(), ByteRange::WHOLE, node == writer);
             net.input(
                 node,
-                Input::Range(RangeInput::Lock { wish: id, name, owner, process, range, exclusive, manner: flags }),
+                Input::Range(RangeInput::Lock { range_id: id, name, owner, process, range, exclusive, flags }),
             );
             net.run(None).pop().map(|(_, output)| output)
         };
-        let granted = |id| Output::Range { wish: id, answer: RangeAnswer::Granted };
+        let granted = |id| Output::Range { range_id: id, answer: RangeAnswer::Granted };
         let [holder, write, tried, again, waiting] = [1, 2, 3, 4, 5].map(|number| RangeId::with_flag(number, true));
         assert_eq!(request(&mut net, 2, holder, 1, RangeFlags::Wait), Some(granted(holder)));
         assert_eq!(request(&mut net, writer, write, 2, RangeFlags::Wait), None);
         let answer = request(&mut net, 2, tried, 3, RangeFlags::Try);
-        assert!(matches!(answer, Some(Output::Range { answer: RangeAnswer::InTheWay(lock), .. }) if lock.exclusive));
+        assert!(matches!(answer, Some(Output::Range { answer: RangeAnswer::Conflict(lock), .. }) if lock.exclusive));
         assert_eq!(request(&mut net, 2, again, 1, RangeFlags::Wait), Some(granted(again)));
         assert_eq!(request(&mut net, 2, waiting, 3, RangeFlags::Wait), None);
-        net.input(writer, Input::Range(RangeInput::Cancel { wish: write }));
+        net.input(writer, Input::Range(RangeInput::Cancel { range_id: write }));
         assert!(net.run(None).contains(&(2, granted(waiting))));
     }
 }

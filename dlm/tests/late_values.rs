@@ -15,8 +15,8 @@ fn valid_value(net: &mut Net, node: usize, lock: u64, name: ResourceName) -> Opt
 
 /// Converts a lock down and sets its LVB.
 fn set_value(net: &mut Net, node: usize, lock: u64, mode: Mode, value: &[u8]) {
-    let (manner, value) = (RequestFlags::default(), Some(value.to_vec()));
-    net.input(node, Input::Convert { lock: LockId(lock), mode, manner, value });
+    let (flags, value) = (RequestFlags::default(), Some(value.to_vec()));
+    net.input(node, Input::Convert { lock: LockId(lock), mode, flags, value });
 }
 
 /// Sets up a resource that node 0 masters and whose directory node is node 1. Node 1 holds NL, and the LVB is `old`.

@@ -118,19 +118,19 @@ fn any_input_is_decoded_or_rejected() {
 /// An input of the local user, who has used the IDs up to `highest`. It may be a misuse.
 fn user_input(rng: &mut Rng, name: ResourceName, highest: &mut u64) -> Input {
     let (lock, mode) = (LockId(highest.saturating_sub(rng.below(4))), *rng.pick(&Mode::ALL));
-    let manner = RequestFlags { try_only: rng.chance(30), alternate: None };
+    let flags = RequestFlags { try_only: rng.chance(30), alternate: None };
     match rng.below(8) {
         0..3 => {
             *highest += 1;
-            Input::Request { lock: LockId(*highest), name, mode, manner }
+            Input::Request { lock: LockId(*highest), name, mode, flags }
         }
-        3 => Input::Convert { lock, mode, manner, value: None },
+        3 => Input::Convert { lock, mode, flags, value: None },
         4 => Input::Unlock { lock, value: None },
         5 => Input::Cancel { lock },
-        6 => Input::Range(RangeInput::Cancel { wish: RangeId(lock.0) }),
+        6 => Input::Range(RangeInput::Cancel { range_id: RangeId(lock.0) }),
         _ => {
-            let (wish, owner, range, manner) = (RangeId(*highest), rng.below(2), ByteRange::WHOLE, RangeFlags::Wait);
-            Input::Range(RangeInput::Lock { wish, name, owner, process: 1, range, exclusive: true, manner })
+            let (range_id, owner, range, flags) = (RangeId(*highest), rng.below(2), ByteRange::WHOLE, RangeFlags::Wait);
+            Input::Range(RangeInput::Lock { range_id, name, owner, process: 1, range, exclusive: true, flags })
         }
     }
 }

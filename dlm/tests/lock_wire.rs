@@ -54,40 +54,45 @@ fn range_message() -> impl Strategy<Value = Message> {
         Just(RangeAnswer::Granted),
         Just(RangeAnswer::Refused(Refusal::Deadlock)),
         Just(RangeAnswer::Free),
-        range_lock().prop_map(RangeAnswer::InTheWay)
+        range_lock().prop_map(RangeAnswer::Conflict)
     ];
-    let probe =
-        || (any::<u64>(), node(), id()).prop_map(|(since, node, request)| DeadlockProbe { since, node, wish: request });
+    let probe = || {
+        (any::<u64>(), node(), id()).prop_map(|(since, node, request)| DeadlockProbe { since, node, range_id: request })
+    };
     prop_oneof![
         (name(), id(), range_lock(), flags, any::<(u64, u64)>()).prop_map(
-            |(name, request, lock, flags, (round, clock))| Message::RangeAsk {
+            |(name, request, lock, flags, (round, clock))| Message::RangeRequest {
                 name,
-                wish: request,
+                range_id: request,
                 lock,
-                manner: flags,
+                flags,
                 round,
                 clock
             }
         ),
         (id(), answer, any::<u64>(), any::<u64>()).prop_map(|(request, answer, round, clock)| Message::RangeAnswered {
-            wish: request,
+            range_id: request,
             answer,
             round,
             clock
         }),
-        (name(), any::<u64>(), range(), any::<bool>()).prop_map(|(name, owner, range, shared)| Message::RangeGiven {
+        (name(), any::<u64>(), range(), any::<bool>()).prop_map(|(name, owner, range, shared)| Message::RangeRelease {
             name,
             owner,
             range,
             shared
         }),
-        (name(), id()).prop_map(|(name, request)| Message::RangeCancel { name, wish: request }),
+        (name(), id()).prop_map(|(name, request)| Message::RangeCancel { name, range_id: request }),
         (name(), range_lock()).prop_map(|(name, lock)| Message::HoldsRange { name, lock }),
-        (probe(), name(), id()).prop_map(|(probe, name, request)| Message::ProbeWish { probe, name, wish: request }),
-        (probe(), name(), range_lock()).prop_map(|(probe, name, wanted)| Message::ProbeHolders { probe, name, wanted }),
-        (name(), id(), any::<u64>()).prop_map(|(name, request, clock)| Message::ProbeAnew {
+        (probe(), name(), id()).prop_map(|(probe, name, request)| Message::ProbeRequest {
+            probe,
             name,
-            wish: request,
+            range_id: request
+        }),
+        (probe(), name(), range_lock()).prop_map(|(probe, name, wanted)| Message::ProbeHolders { probe, name, wanted }),
+        (name(), id(), any::<u64>()).prop_map(|(name, request, clock)| Message::ProbeAgain {
+            name,
+            range_id: request,
             clock
         }),
     ]
@@ -98,25 +103,25 @@ fn message() -> impl Strategy<Value = Message> {
     let op = any::<u32>;
     prop_oneof![
         any::<u64>().prop_map(|epoch| Message::Marker { epoch: Epoch(epoch) }),
-        (name(), request()).prop_map(|(name, request)| Message::Request { name, wish: request }),
+        (name(), request()).prop_map(|(name, request)| Message::Request { name, range_id: request }),
         (node(), op(), name(), request()).prop_map(|(requester, term, name, request)| Message::Forward {
-            asker: requester,
+            requester,
             term,
             name,
-            wish: request
+            range_id: request
         }),
         (node(), op(), name(), request()).prop_map(|(requester, term, name, request)| Message::Bounce {
-            asker: requester,
+            requester,
             term,
             name,
-            wish: request
+            range_id: request
         }),
         (lock(), op(), name()).prop_map(|(lock, term, name)| Message::BeMaster { lock, term, name }),
         (lock(), op(), mode(), value()).prop_map(|(lock, op, mode, value)| Message::Granted { lock, op, mode, value }),
         (lock(), op()).prop_map(|(lock, op)| Message::Queued { lock, op }),
         (lock(), op()).prop_map(|(lock, op)| Message::Refused { lock, op, reason: Refusal::Deadlock }),
         (lock(), mode()).prop_map(|(lock, mode)| Message::Blocking { lock, mode }),
-        request().prop_map(|request| Message::Convert { wish: request }),
+        request().prop_map(|request| Message::Convert { range_id: request }),
         (lock(), op(), mode(), value()).prop_map(|(lock, op, mode, value)| Message::Down { lock, op, mode, value }),
         (lock(), value()).prop_map(|(lock, value)| Message::Unlock { lock, value }),
         (lock(), op()).prop_map(|(lock, op)| Message::Cancel { lock, op }),
@@ -132,18 +137,15 @@ fn message() -> impl Strategy<Value = Message> {
             value
         }),
         (name(), value()).prop_map(|(name, value)| Message::HoldsValue { name, value }),
-        (node(), any::<u64>(), name(), any::<bool>()).prop_map(|(requester, glimpse, name, holders)| Message::Look {
-            asker: requester,
-            glimpse: GlimpseId(glimpse),
-            name,
-            holders
+        (node(), any::<u64>(), name(), any::<bool>()).prop_map(|(requester, glimpse, name, holders)| {
+            Message::Glimpse { requester, glimpse: GlimpseId(glimpse), name, holders }
         }),
-        (node(), any::<u64>(), lock()).prop_map(|(requester, glimpse, lock)| Message::Show {
-            asker: requester,
+        (node(), any::<u64>(), lock()).prop_map(|(requester, glimpse, lock)| Message::GlimpseCallback {
+            requester,
             glimpse: GlimpseId(glimpse),
             lock
         }),
-        (any::<u64>(), value()).prop_map(|(glimpse, value)| Message::Seen {
+        (any::<u64>(), value()).prop_map(|(glimpse, value)| Message::GlimpseReply {
             glimpse: GlimpseId(glimpse),
             value: value.map(|value| value.bytes)
         }),
@@ -180,7 +182,7 @@ fn member() -> Lockspace {
             lock: LockId(2),
             name: other,
             mode: Mode::Exclusive,
-            manner: dlm::RequestFlags::default(),
+            flags: dlm::RequestFlags::default(),
         })
         .unwrap();
     while space.poll_output().is_some() {}
@@ -263,7 +265,7 @@ fn encoding_matches_version_1() {
     let request = LockRequest { lock: LockId(7), op: 1, mode: Mode::ProtectedRead, alternate: None, try_only: true };
     let value = Some(LockValueBlock { sequence: 5, valid: true, bytes: b"ab".as_slice().into() });
     let messages = [
-        Message::Request { name, wish: request },
+        Message::Request { name, range_id: request },
         Message::Unlock { lock: LockId(7), value },
         Message::Marker { epoch: Epoch(9) },
     ];

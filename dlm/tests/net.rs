@@ -68,6 +68,6 @@ impl Net {
 
     pub fn request(&mut self, node: usize, lock: u64, name: ResourceName, mode: Mode, try_only: bool) {
         let flags = RequestFlags { try_only, alternate: None };
-        self.input(node, Input::Request { lock: LockId(lock), name, mode, manner: flags });
+        self.input(node, Input::Request { lock: LockId(lock), name, mode, flags });
     }
 }

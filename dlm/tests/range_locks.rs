@@ -55,7 +55,7 @@ impl Nodes {
                     let from = self.spaces[at].me();
                     self.spaces[usize::from(to.slot)].handle(Input::Frame { from, bytes: frame }).unwrap();
                 }
-                Output::Range { wish: id, answer } => assert_eq!(self.replies.insert(id, answer), None),
+                Output::Range { range_id: id, answer } => assert_eq!(self.replies.insert(id, answer), None),
                 Output::Granted { .. } => (),
                 other => panic!("{other:?}"),
             }
@@ -65,7 +65,7 @@ impl Nodes {
     fn open(&mut self, node: u16, name: ResourceName) -> LockId {
         self.lock_next += 1;
         let lock = LockId(self.lock_next);
-        self.input(node, Input::Request { lock, name, mode: Mode::Null, manner: RequestFlags::default() }).unwrap();
+        self.input(node, Input::Request { lock, name, mode: Mode::Null, flags: RequestFlags::default() }).unwrap();
         lock
     }
 
@@ -79,7 +79,7 @@ impl Nodes {
         self.request_next += 1;
         let (id, RangeLock { range, owner: RangeOwner { node, owner }, exclusive, process }) =
             (RangeId(self.request_next), lock);
-        let input = RangeInput::Lock { wish: id, name, owner, process, range, exclusive, manner: flags };
+        let input = RangeInput::Lock { range_id: id, name, owner, process, range, exclusive, flags };
         self.input(node.slot, Input::Range(input)).map(|()| id)
     }
 
@@ -236,7 +236,7 @@ proptest! {
                     let id = nodes.request(file(0), lock, flags).unwrap();
                     expected = model.lock(lock, flags, id);
                     if flags == RangeFlags::Test && expected.is_empty() {
-                        let Some(RangeAnswer::InTheWay(found)) = nodes.replies.remove(&id) else { panic!("no answer") };
+                        let Some(RangeAnswer::Conflict(found)) = nodes.replies.remove(&id) else { panic!("no answer") };
                         prop_assert!(model.blockers(&lock).contains(&found.owner));
                     }
                 }
@@ -251,7 +251,7 @@ proptest! {
                     let (id, _) = model.waiting.remove(at);
                     expected.insert(id, RangeAnswer::Refused(Refusal::Cancelled));
                     for _ in 0..2 {
-                        nodes.input(owner.node.slot, Input::Range(RangeInput::Cancel { wish: id })).unwrap();
+                        nodes.input(owner.node.slot, Input::Range(RangeInput::Cancel { range_id: id })).unwrap();
                     }
                 }
                 Op::Release { owner } => {

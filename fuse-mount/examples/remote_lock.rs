@@ -46,7 +46,7 @@ struct EventSink {
 }
 
 impl Client for EventSink {
-    fn hear(&self, _: &Member, event: Output) {
+    fn handle_event(&self, _: &Member, event: Output) {
         match event {
             Output::Locks(dlm::Output::Granted { lock, .. }) => {
                 // The requester may have stopped waiting.
@@ -82,7 +82,7 @@ impl Node {
             name: name.to_owned(),
             port: 0,
             addresses: vec![[127, 0, 0, 1].into()],
-            is_sole: false,
+            is_single_node: false,
             has_private_layer: false,
         };
         let client: Arc<dyn Client> = Arc::<EventSink>::clone(&events);
@@ -117,14 +117,14 @@ impl Node {
         self.member.new_lock(|lock| {
             taken = Some(lock);
             self.events.waiters.lock().insert(lock, sender);
-            Input::Request { lock, name: name(resource), mode, manner: RequestFlags::default() }
+            Input::Request { lock, name: name(resource), mode, flags: RequestFlags::default() }
         })?;
         granted.await?;
         Ok(taken.ok_or("no lock was asked for")?)
     }
 
     fn convert(lock: LockId, mode: Mode) -> Input {
-        Input::Convert { lock, mode, manner: RequestFlags::default(), value: None }
+        Input::Convert { lock, mode, flags: RequestFlags::default(), value: None }
     }
 }
 

@@ -44,7 +44,7 @@ pub fn corrupt_records(survey: &Survey) -> Vec<String> {
     }
     for slot in &survey.slots {
         let number = slot.number.0;
-        note(format!("heartbeat of slot {number}"), slot.beat.offset_bytes, slot.beat.corruption());
+        note(format!("heartbeat of slot {number}"), slot.heartbeat.offset_bytes, slot.heartbeat.corruption());
         for (copy, register) in slot.registers.iter().enumerate() {
             note(format!("register copy {copy} of slot {number}"), register.offset_bytes, register.corruption());
         }

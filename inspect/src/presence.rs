@@ -77,7 +77,7 @@ pub async fn roster(area: &Area, survey: &Survey) -> anyhow::Result<Roster> {
 }
 
 fn heartbeats(survey: &Survey) -> impl Iterator<Item = &Heartbeat> {
-    survey.slots.iter().filter_map(|slot| slot.beat.record.as_ref().ok())
+    survey.slots.iter().filter_map(|slot| slot.heartbeat.record.as_ref().ok())
 }
 
 /// The nonce and the sequence number of each heartbeat. A node that has given up a slot and taken another has two.
@@ -93,14 +93,14 @@ fn nodes(survey: &Survey, sequences: &BTreeSet<(Nonce, u64)>) -> Vec<Node> {
 }
 
 fn node(slot: &Slot, epoch: &Epoch, sequences: &BTreeSet<(Nonce, u64)>) -> Option<Node> {
-    let heartbeat = slot.beat.record.as_ref().ok();
+    let heartbeat = slot.heartbeat.record.as_ref().ok();
     let id_of =
         |heartbeat: &Heartbeat| NodeId { slot: slot.number, generation: heartbeat.generation, nonce: heartbeat.nonce };
-    let running =
-        heartbeat.filter(|heartbeat| matches!(heartbeat.state, State::Founding | State::Member | State::Frozen));
+    let running = heartbeat
+        .filter(|heartbeat| matches!(heartbeat.state, State::Bootstrapping | State::Member | State::Suspended));
     if let Some(heartbeat) = running.filter(|heartbeat| !sequences.contains(&(heartbeat.nonce, heartbeat.sequence))) {
-        let presence = if heartbeat.state == State::Frozen { Presence::Suspended } else { Presence::Mounted };
-        return Some(Node { id: id_of(heartbeat), descriptor: heartbeat.person.clone(), presence });
+        let presence = if heartbeat.state == State::Suspended { Presence::Suspended } else { Presence::Mounted };
+        return Some(Node { id: id_of(heartbeat), descriptor: heartbeat.descriptor.clone(), presence });
     }
     let victim = epoch.victim(slot.number);
     // A node can be newer than the latest readable epoch. The heartbeat of a recovered node stays as it was.
@@ -115,8 +115,8 @@ fn node(slot: &Slot, epoch: &Epoch, sequences: &BTreeSet<(Nonce, u64)>) -> Optio
     };
     let mut registers = slot.registers.iter().filter_map(|copy| copy.record.as_ref().ok());
     let descriptor = heartbeat
-        .map(|heartbeat| &heartbeat.person)
-        .or_else(|| Some(&registers.find(|copy| copy.nonce == id.nonce)?.person));
+        .map(|heartbeat| &heartbeat.descriptor)
+        .or_else(|| Some(&registers.find(|copy| copy.nonce == id.nonce)?.descriptor));
     Some(Node { id, descriptor: descriptor.cloned().unwrap_or_default(), presence })
 }
 
@@ -132,7 +132,7 @@ mod tests {
         DecodedRecord { offset_bytes: 0, record: Err(Flaw::Empty) }
     }
 
-    fn survey(beats: [(State, u64); 2]) -> Survey {
+    fn survey(heartbeats: [(State, u64); 2]) -> Survey {
         let slot = |(number, (state, sequence))| {
             let heartbeat = Heartbeat {
                 nonce: Nonce(7),
@@ -140,15 +140,15 @@ mod tests {
                 sequence,
                 state,
                 lease: Lease::DEFAULT,
-                hears: SlotSet::default(),
+                reachable: SlotSet::default(),
                 epoch: 1,
                 latency: Span(0),
-                person: NodeDescriptor::default(),
+                descriptor: NodeDescriptor::default(),
             };
-            let beat = DecodedRecord { offset_bytes: 0, record: Ok(heartbeat) };
-            Slot { number: SlotNo(number), beat, registers: [empty(), empty()] }
+            let heartbeat = DecodedRecord { offset_bytes: 0, record: Ok(heartbeat) };
+            Slot { number: SlotNo(number), heartbeat, registers: [empty(), empty()] }
         };
-        let slots = (0..).zip(beats).map(slot).collect();
+        let slots = (0..).zip(heartbeats).map(slot).collect();
         Survey { headers: [empty(), empty()], claims: Vec::new(), slots, entries: Vec::new() }
     }
 

@@ -161,7 +161,7 @@ pub enum MountError {
     },
     /// Another node is using the volume in single-node mode.
     #[error("{}", used_by(node, " in single-node mode; unmount it there, or mount it there again without '-o single'"))]
-    HadAlone {
+    UsedInSingleNodeMode {
         /// Its name.
         node: String,
     },
@@ -336,7 +336,7 @@ pub enum MountError {
     },
     /// This node was evicted from the cluster.
     #[error("{}: this node was evicted from the cluster; a new daemon rejoins it", device.display())]
-    Expelled {
+    Evicted {
         /// The device.
         device: PathBuf,
     },
@@ -397,7 +397,7 @@ impl MountError {
             | Self::Area(_)
             | Self::NodesMayLive { .. }
             | Self::InUseElsewhere { .. }
-            | Self::HadAlone { .. }
+            | Self::UsedInSingleNodeMode { .. }
             | Self::PrivateLayer { .. }
             | Self::OtherVersion { .. }
             | Self::NotAdmitted
@@ -412,7 +412,7 @@ impl MountError {
             | Self::NotMounted { .. }
             | Self::Busy { .. }
             | Self::Unmount { .. }
-            | Self::Expelled { .. }
+            | Self::Evicted { .. }
             | Self::Outdated { .. }
             | Self::NotClean { .. } => status::FAILED,
         }

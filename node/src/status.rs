@@ -29,7 +29,8 @@ pub struct Nodes {
     /// The node that has frozen the volume, which blocks all changes.
     pub frozen_by: Option<String>,
     /// The volume is in single-node mode.
-    pub is_sole: bool,
+    #[serde(rename = "is_sole")]
+    pub is_single_node: bool,
     /// The fencing methods of the reporting node.
     pub fencing: Vec<Fencing>,
 }
@@ -51,7 +52,8 @@ pub struct NodeStatus {
     /// The time since its disk heartbeat was last seen to change, in milliseconds.
     pub silent_ms: u64,
     /// It is reachable over the network.
-    pub is_heard: bool,
+    #[serde(rename = "is_heard")]
+    pub is_reachable: bool,
     /// It is the reporting node.
     pub is_asked: bool,
 }
@@ -63,13 +65,15 @@ pub enum NodeState {
     /// It is a member and uses the volume.
     Member,
     /// It is suspended: it has no lease, so its I/O waits. This is unrelated to `lunfs freeze`.
-    Frozen,
+    #[serde(rename = "frozen")]
+    Suspended,
     /// It is about to unmount.
     Leaving,
     /// It was evicted, and is being fenced.
     Evicted,
     /// It was evicted, and no method can fence it.
-    Doubtful,
+    #[serde(rename = "doubtful")]
+    Unfenced,
     /// It is fenced, and its journal is being recovered.
     Recovering,
 }

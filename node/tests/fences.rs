@@ -14,7 +14,7 @@ use node::fence::{FenceError, FenceMethod, Target};
 fn target(nonce: u64, name: &str, host: HostProcess) -> Target {
     Target {
         node: NodeId { slot: SlotNo(1), generation: Generation(1), nonce: Nonce(nonce) },
-        person: NodeDescriptor { name: name.to_owned(), host, ..NodeDescriptor::default() },
+        descriptor: NodeDescriptor { name: name.to_owned(), host, ..NodeDescriptor::default() },
     }
 }
 
@@ -72,13 +72,13 @@ fn agent_without_a_verified_power_off_confirms_nothing() {
     let (_dir, mut always_succeeding) = agent("#!/bin/sh\ncat >/dev/null\nexit 0\n");
     assert!(matches!(
         always_succeeding.fence(&target(1, "web", HostProcess::default())),
-        Err(FenceError::NotProven { .. })
+        Err(FenceError::NotConfirmed { .. })
     ));
     let (_dir, mut failing) = agent("#!/bin/sh\nexit 1\n");
     assert!(failing.probe().is_err() && failing.fence(&target(1, "web", HostProcess::default())).is_err());
     let (_dir, mut hanging) = agent("#!/bin/sh\nexec sleep 1000\n");
     hanging.timeout = Duration::from_millis(50);
-    assert!(matches!(hanging.fence(&target(1, "web", HostProcess::default())), Err(FenceError::NotProven { .. })));
+    assert!(matches!(hanging.fence(&target(1, "web", HostProcess::default())), Err(FenceError::NotConfirmed { .. })));
     let (_dir, mut missing) = agent("");
     missing.program = "/nonexistent/fence_agent".into();
     assert!(matches!(missing.probe(), Err(FenceError::Io { .. })));

@@ -27,7 +27,7 @@ const SEAL: Seal = Seal { cluster: [3; 16], key: [4; 32] };
 struct EventForwarder(UnboundedSender<Output>);
 
 impl Client for EventForwarder {
-    fn hear(&self, _: &Member, event: Output) {
+    fn handle_event(&self, _: &Member, event: Output) {
         // The test may have ended.
         let _: Result<(), _> = self.0.send(event);
     }
@@ -66,7 +66,7 @@ async fn protocol_violation_disconnects_the_peer_and_the_member_stays() {
         name: "honest".to_owned(),
         port,
         addresses: vec![Ipv4Addr::LOCALHOST.into()],
-        is_sole: false,
+        is_single_node: false,
         has_private_layer: false,
     };
     let member = Member::join(settings, Arc::new(EventForwarder(sender))).unwrap();
@@ -86,7 +86,7 @@ async fn protocol_violation_disconnects_the_peer_and_the_member_stays() {
     mesh.send(to, Bytes::from_static(b"nothing that anybody knows\xff")).unwrap();
 
     let reported = wait_for_event(&mut outputs, |outputs| match outputs {
-        Output::Nonsense { peer, .. } => Some((peer.slot, u64::from(peer.generation))),
+        Output::ProtocolViolation { peer, .. } => Some((peer.slot, u64::from(peer.generation))),
         _ => None,
     });
     assert_eq!(reported.await, (faulty_peer.slot, faulty_peer.generation));
@@ -115,13 +115,13 @@ struct BlockingClient {
 }
 
 impl Client for BlockingClient {
-    fn hear(&self, member: &Member, event: Output) {
+    fn handle_event(&self, member: &Member, event: Output) {
         let is_chosen = self.thread.is_none() || self.thread == std::thread::current().name();
         if let Some(release) = self.release.lock().take_if(|_| is_chosen) {
             // A test that fails drops the sender.
             release.recv().ok();
         }
-        self.forwarder.hear(member, event);
+        self.forwarder.handle_event(member, event);
     }
 }
 
@@ -133,7 +133,7 @@ async fn join_blocking(thread: Option<&'static str>) -> (Member, mpsc::Sender<()
     let client = BlockingClient { release: Mutex::new(Some(released)), thread, forwarder: EventForwarder(sender) };
     let addresses = vec![Ipv4Addr::LOCALHOST.into()];
     let settings =
-        Settings { area, name: "slow".to_owned(), port: 0, addresses, is_sole: false, has_private_layer: false };
+        Settings { area, name: "slow".to_owned(), port: 0, addresses, is_single_node: false, has_private_layer: false };
     (Member::join(settings, Arc::new(client)).unwrap(), release, events)
 }
 

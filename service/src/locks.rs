@@ -105,12 +105,12 @@ impl Locks {
                 }
                 (is_abandoned && is_granted).then_some(Input::Unlock { lock: *lock, value: None })
             }
-            Output::Show { asker: requester, glimpse, lock } => {
+            Output::GlimpseCallback { requester, glimpse, lock } => {
                 let Some(request) = table.requests.get(lock) else { return false };
                 if let Some(responder) = request.responder.clone() {
                     drop(table);
-                    self.manager.submit(Input::Show {
-                        asker: *requester,
+                    self.manager.submit(Input::GlimpseCallback {
+                        requester: *requester,
                         glimpse: *glimpse,
                         value: responder(*requester),
                     });
@@ -122,7 +122,7 @@ impl Locks {
                     Some(Beacon::Status) | None => {}
                 }
                 let value = table.published.as_ref().map(Status::encode);
-                Some(Input::Show { asker: *requester, glimpse: *glimpse, value })
+                Some(Input::GlimpseCallback { requester: *requester, glimpse: *glimpse, value })
             }
             Output::Glimpsed { glimpse, value } => {
                 let Some(reply) = table.glimpses.remove(glimpse) else { return false };
@@ -231,7 +231,7 @@ impl Locks {
         let submitted = self.manager.submit_new(Box::new(|id| {
             lock = LockId(id);
             self.table.lock().requests.insert(lock, Request { reply: sender, beacon, responder });
-            Input::Request { lock, name, mode: Mode::Exclusive, manner: RequestFlags::default() }
+            Input::Request { lock, name, mode: Mode::Exclusive, flags: RequestFlags::default() }
         }));
         if submitted.is_err() {
             self.table.lock().requests.remove(&lock);

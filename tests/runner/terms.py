@@ -41,8 +41,6 @@ TERMS = {
 INFORMAL = [(re.compile(rf"\b({words})\b", re.IGNORECASE), advice) for words, advice in TERMS.items()]
 INFORMAL.append((re.compile(r"(^|[.:;] )[Ww]ho "), "the actor"))
 ANY_INFORMAL = re.compile("|".join(TERMS) + "|who", re.IGNORECASE)
-# The names of earlier releases that remain outside the files `compat.rs`.
-OLD_NAMES = {"hear"}
 
 COMMENT = re.compile(r"(?:^ *//.*\n)+|(?<=[;,{] )//.*", re.MULTILINE)
 DECLARATION = re.compile(r"^ *(?:pub\S* |async |const )*(?:fn|struct|enum|trait|type|mod|const) (\w+)", re.MULTILINE)
@@ -55,16 +53,16 @@ def problems(text: str) -> Iterator[str]:
                 yield f'"{match.group().strip(".:; ")}"; use: {advice}'
 
 
-def findings(source: str, has_old_names: bool) -> Iterator[tuple[int, str]]:
-    """Yields line and problem. Text in backticks is exempt, and so are the declarations of a file of old names."""
+def findings(source: str) -> Iterator[tuple[int, str]]:
+    """Yields line and problem. Text in backticks is exempt."""
     for comment in COMMENT.finditer(source):
         text = " ".join(line.strip().lstrip("/! ") for line in comment.group().splitlines())
         for problem in problems(re.sub(r"`[^`]*`", "X", text)):
             yield source.count("\n", 0, comment.start()) + 1, problem
     for declaration in DECLARATION.finditer(source):
-        if (name := declaration.group(1)) not in OLD_NAMES and not has_old_names:
-            for problem in problems(re.sub(r"_|(?<=[a-z])(?=[A-Z])", " ", name)):
-                yield source.count("\n", 0, declaration.start()) + 1, f"{name}: {problem}"
+        name = declaration.group(1)
+        for problem in problems(re.sub(r"_|(?<=[a-z])(?=[A-Z])", " ", name)):
+            yield source.count("\n", 0, declaration.start()) + 1, f"{name}: {problem}"
 
 
 def main() -> int:
@@ -72,7 +70,7 @@ def main() -> int:
     status = 0
     for name in subprocess.check_output(command, text=True).split("\0"):
         if Path(name).is_file():
-            for line, problem in findings(Path(name).read_text(), name.endswith("/compat.rs")):
+            for line, problem in findings(Path(name).read_text()):
                 print(f"{name}:{line}: {problem}")
                 status = 1
     return status

@@ -7,7 +7,7 @@ from terms import findings
 
 class Terms(unittest.TestCase):
     def lines(self, source):
-        return [line for line, _ in findings(source, False)]
+        return [line for line, _ in findings(source)]
 
     def test_words_are_found_in_comments_across_lines(self):
         self.assertEqual(self.lines("fn f() {}\n/// The lock is in\n/// the way.\nfn g() {} \n"), [2])
@@ -16,7 +16,6 @@ class Terms(unittest.TestCase):
     def test_words_are_found_in_declared_names(self):
         self.assertEqual(self.lines("pub(crate) struct RawBeat;\nasync fn give_back() {}\nmod news;\n"), [1, 2, 3])
 
-    def test_code_strings_and_old_names_are_exempt(self):
-        source = '/// Sets `beat` of the heartbeat.\nfn hear() { f("nobody", "http://news") }\n'
+    def test_code_and_strings_are_exempt(self):
+        source = '/// Sets `beat` of the heartbeat.\nfn g() { f("nobody", "http://news") }\n'
         self.assertEqual(self.lines(source), [])
-        self.assertEqual(list(findings("fn give_back() {}\n", True)), [])

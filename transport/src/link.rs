@@ -85,7 +85,7 @@ pub enum Input {
     },
     /// The driver has found a protocol violation in a message of the peer. The stream ends, and the peer gets the
     /// reason.
-    Nonsense {
+    ProtocolViolation {
         /// A description of the violation.
         why: String,
     },
@@ -284,7 +284,7 @@ impl Link {
             Input::Frame(bytes) => self.frame(bytes, now),
             Input::Disconnected => self.disconnect(Reason::Broken),
             Input::Expected { peer } => self.expected(peer),
-            Input::Nonsense { why } => {
+            Input::ProtocolViolation { why } => {
                 self.outputs.retain(|output| !matches!(output, Output::Message { .. }));
                 self.refuse(why);
                 self.lose_stream();

@@ -249,7 +249,9 @@ impl Simulation {
                     self.handle(side, Input::DeadlinePassed);
                 }
             }
-            Event::ProtocolViolation { side } => self.handle(side, Input::Nonsense { why: "a test".to_owned() }),
+            Event::ProtocolViolation { side } => {
+                self.handle(side, Input::ProtocolViolation { why: "a test".to_owned() })
+            }
             Event::Late { side } => {
                 let pipe = &mut self.ends[side].pipe;
                 let oldest = pipe.iter().map(|frame| frame.0).min();

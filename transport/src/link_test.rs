@@ -290,7 +290,7 @@ fn protocol_violation_ends_the_stream_on_both_sides_and_the_next_one_works() {
         a.handle(Input::Frame(Bytes::from(frame)), START);
     }
     assert!(matches!(a.poll_output(), Some(Output::Message { .. })));
-    a.handle(Input::Nonsense { why: "no such lock mode: 77".into() }, START);
+    a.handle(Input::ProtocolViolation { why: "no such lock mode: 77".into() }, START);
     let emitted = outputs(&mut a);
     assert!(texts(&emitted).is_empty(), "what stood behind it is gone");
     assert_eq!(emitted.last(), Some(&Output::Ended { peer: B, unacknowledged: 0 }));

@@ -5,7 +5,7 @@
 //!   later. If both succeed, the connection that the lower slot dialed stays.
 //! * One task per peer owns its connection and passes its messages to the [`Handler`], in order and one at a time.
 //! * The messages queued for a peer are bounded by [`link::Config::queue_bytes_max`], the number of peers by
-//!   [`Config::peers_max`], and unauthenticated connections by [`Config::strangers_max`] and
+//!   [`Config::peers_max`], and unauthenticated connections by [`Config::unauthenticated_max`] and
 //!   [`Config::handshake_limit`].
 //! * The handler is never called with a lock held, so it may send.
 //! * A protocol violation closes the connection with an explanation, which both sides log.
@@ -61,7 +61,7 @@ pub struct Config {
     pub peers_max: usize,
     /// The maximum number of unauthenticated incoming connections. Beyond it, the oldest connection from the address
     /// with the most is closed.
-    pub strangers_max: usize,
+    pub unauthenticated_max: usize,
     /// The timeout of the handshake, on both sides.
     pub handshake_limit: Duration,
     /// The minimum and maximum delay before dialing again. The delay doubles after each failure.
@@ -81,7 +81,7 @@ impl Config {
             },
             session_first,
             peers_max: 256,
-            strangers_max: 64,
+            unauthenticated_max: 64,
             handshake_limit: Duration::from_secs(2),
             backoff: (Duration::from_millis(20), Duration::from_secs(1)),
         }

@@ -65,7 +65,7 @@ async fn garbage_of_any_length_gets_no_byte() {
 #[tokio::test]
 async fn idle_connections_do_not_block_a_node() {
     let mut settings = config(1, 1);
-    settings.strangers_max = 8;
+    settings.unauthenticated_max = 8;
     settings.handshake_limit = NEVER;
     let (mesh, seen) = start(settings).await;
     let mut idle = Vec::new();

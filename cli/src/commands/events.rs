@@ -115,7 +115,7 @@ pub(super) fn read(device: &Path) -> anyhow::Result<Vec<ShownEvent>> {
     let mut names = names_in(&events);
     for event in &events {
         if let Some(heartbeat) = heartbeats.iter().find(|heartbeat| heartbeat.nonce == event.node.nonce) {
-            names.entry(event.node.to_string()).or_insert_with(|| heartbeat.person.name.clone());
+            names.entry(event.node.to_string()).or_insert_with(|| heartbeat.descriptor.name.clone());
         }
     }
     let entry = |event: &Event| {

@@ -40,7 +40,7 @@ impl Run for Evict {
         match ResolvedSpec::find(&self.spec)? {
             ResolvedSpec::Mounted(daemon) => {
                 for node in &self.nodes {
-                    daemon.call(Request::Bury { node: node.clone() })?;
+                    daemon.call(Request::Evict { node: node.clone() })?;
                 }
             }
             ResolvedSpec::Device(device) => server::recover_dead_nodes(&device, &self.nodes)?,

@@ -66,7 +66,7 @@ impl JournalsCommand {
             }
             ResolvedSpec::Device(device) => device,
         };
-        let access = if add == 0 { Access::Look } else { Access::Change };
+        let access = if add == 0 { Access::Read } else { Access::Change };
         // This mount may free unlinked inodes. Quota accounting is on, so that their owners get the blocks credited.
         let volume = Offline::open(&device, access, quota::QuotaMode::Account)?;
         let answer = volume.run(async |fs| Answer::of(fs, add).await)?;

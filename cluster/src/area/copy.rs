@@ -54,7 +54,7 @@ fn records(layout: &Layout) -> Vec<(Kind, u64, u64)> {
     let mut records = vec![(Kind::Header, 0, SECTOR_BYTES), (Kind::Header, layout.header_b, SECTOR_BYTES)];
     records.extend((0..layout.claim_count).map(|index| (Kind::Claim, layout.join_request(index), SECTOR_BYTES)));
     for slot in layout.all_slots() {
-        records.push((Kind::Beat, layout.slot(slot), SECTOR_BYTES));
+        records.push((Kind::Heartbeat, layout.slot(slot), SECTOR_BYTES));
         records.extend([0, 1].map(|copy| (Kind::Register, layout.register(slot, copy), REGISTER_BYTES)));
     }
     records.extend(entry_offsets(layout).map(|offset| (Kind::Ring, offset, SECTOR_BYTES)));
@@ -73,19 +73,19 @@ fn reseal(seal: &Seal, kind: Kind, offset: u64, record: &mut [u8]) {
     seal.close(kind, offset, record);
     let version = Some(LunfsVersion::of_sector(record));
     let changed = match kind {
-        Kind::Beat => Heartbeat::decode(seal, offset, record).ok().map(|mut heartbeat| {
-            if matches!(heartbeat.state, State::Founding | State::Member | State::Frozen) {
+        Kind::Heartbeat => Heartbeat::decode(seal, offset, record).ok().map(|mut heartbeat| {
+            if matches!(heartbeat.state, State::Bootstrapping | State::Member | State::Suspended) {
                 heartbeat.state = State::Drained;
             }
-            heartbeat.person.host = HostProcess::default();
+            heartbeat.descriptor.host = HostProcess::default();
             heartbeat.encode_full(version, None, TieBreakFlags::default(), None, seal, offset)
         }),
         Kind::Claim => JoinRequest::decode(seal, offset, record).ok().map(|mut request| {
-            request.person.host = HostProcess::default();
+            request.descriptor.host = HostProcess::default();
             request.encode_full(version, &[], false, seal, offset)
         }),
         Kind::Register => RegisterRecord::decode(seal, offset, record).ok().map(|mut register| {
-            register.person.host = HostProcess::default();
+            register.descriptor.host = HostProcess::default();
             register.encode(seal, offset)
         }),
         Kind::Header | Kind::Ring | Kind::Pointer => None,
@@ -139,10 +139,10 @@ mod tests {
             sequence: 9,
             state: State::Member,
             lease: Lease::DEFAULT,
-            hears: SlotSet(0),
+            reachable: SlotSet(0),
             epoch: 1,
             latency: Span(0),
-            person: NodeDescriptor {
+            descriptor: NodeDescriptor {
                 name: "a".into(),
                 host: HostProcess { pid: 7, ..HostProcess::default() },
                 ..NodeDescriptor::default()
@@ -160,7 +160,7 @@ mod tests {
         put(slot(3), &header.encode(slot(3)));
         put(slot(4), &seal.key);
         put(layout.len - 32, &seal.key);
-        let flaws = |survey: &Survey| survey.slots.iter().map(|slot| slot.beat.corruption()).collect::<Vec<_>>();
+        let flaws = |survey: &Survey| survey.slots.iter().map(|slot| slot.heartbeat.corruption()).collect::<Vec<_>>();
         let before = Survey::decode(&header, &area);
 
         detach(&mut area, &mut [0; 4096], [3; 32]);
@@ -172,9 +172,6 @@ mod tests {
         assert_eq!(flaws(&after).iter().flatten().count(), 4);
         assert_eq!(LunfsVersion::of_sector(&area[range(slot(0), SECTOR_BYTES)]), LunfsVersion::own());
         let descriptor = NodeDescriptor { name: "a".into(), ..NodeDescriptor::default() };
-        assert_eq!(
-            after.slots[0].beat.record,
-            Ok(Heartbeat { state: State::Drained, person: descriptor, ..heartbeat })
-        );
+        assert_eq!(after.slots[0].heartbeat.record, Ok(Heartbeat { state: State::Drained, descriptor, ..heartbeat }));
     }
 }

@@ -127,7 +127,7 @@ pub struct NodeDescriptor {
     /// watchdog.
     pub watchdog: Span,
     /// Single-node mode: the node admits no other node, and no member admits it.
-    pub is_sole: bool,
+    pub is_single_node: bool,
     /// A layer below the node's device keeps state or data on its host, as an MD mirror or a thin volume does. 0.5.0
     /// and earlier never set this.
     pub has_private_layer: bool,
@@ -178,7 +178,7 @@ impl NodeDescriptor {
             host,
             fences: Fences(0),
             watchdog: Span(0),
-            is_sole: false,
+            is_single_node: false,
             has_private_layer: false,
             protocols: Protocols { oldest: 0, newest: 0 },
         }
@@ -219,7 +219,7 @@ impl NodeDescriptor {
             fences: self.fences.0,
             name_bytes: u8::try_from(text.len()).unwrap_or(0),
             address_count: u8::try_from(self.addresses.len().min(ADDRESS_COUNT_MAX)).unwrap_or(0),
-            is_single_node: self.is_sole.into(),
+            is_single_node: self.is_single_node.into(),
             oldest_protocol: self.protocols.oldest,
             newest_protocol: self.protocols.newest,
             has_private_layer: self.has_private_layer.into(),
@@ -252,7 +252,7 @@ impl NodeDescriptor {
             },
             fences: Fences(raw.fences),
             watchdog: Span::ms(u64::from(raw.watchdog_ms.get())),
-            is_sole: raw.is_single_node != 0,
+            is_single_node: raw.is_single_node != 0,
             has_private_layer: raw.has_private_layer != 0,
             protocols: Protocols { oldest: raw.oldest_protocol, newest: raw.newest_protocol },
         })

@@ -283,7 +283,8 @@ impl Area {
     /// The read failed.
     pub async fn active_heartbeats(&self) -> Result<Vec<Heartbeat>, DeviceError> {
         let mut heartbeats = self.heartbeats().await?;
-        heartbeats.retain(|heartbeat| matches!(heartbeat.state, State::Founding | State::Member | State::Frozen));
+        heartbeats
+            .retain(|heartbeat| matches!(heartbeat.state, State::Bootstrapping | State::Member | State::Suspended));
         Ok(heartbeats)
     }
 

@@ -17,11 +17,11 @@ use crate::times::Lease;
 #[repr(u8)]
 pub enum State {
     /// Bootstrapping: the node found no live member and proposes itself. It is not a member yet.
-    Founding = 1,
+    Bootstrapping = 1,
     /// A member.
     Member = 2,
     /// Suspended: the node is a member whose lease has expired, so its lease gate is closed.
-    Frozen = 3,
+    Suspended = 3,
     /// The node has left cleanly, with everything written back. The slot may be reused.
     Clean = 4,
     /// The node was evicted or could not leave cleanly. Its lease gate is closed permanently and no write is in flight.
@@ -63,13 +63,13 @@ pub struct Heartbeat {
     /// The lease duration: the writer may continue its I/O for this long after the heartbeat.
     pub lease: Lease,
     /// The members from which the writer has received a membership datagram within `net_silent`.
-    pub hears: SlotSet,
+    pub reachable: SlotSet,
     /// The number of the latest epoch that the writer knows.
     pub epoch: u64,
     /// The duration of the previous heartbeat, including the read that follows the write.
     pub latency: Span,
     /// The writer's node descriptor.
-    pub person: NodeDescriptor,
+    pub descriptor: NodeDescriptor,
 }
 
 #[derive(Debug, Clone, Copy, FromBytes, IntoBytes, Immutable, KnownLayout)]
@@ -117,13 +117,13 @@ impl Heartbeat {
             nonce: self.nonce.0.into(),
             sequence: self.sequence.into(),
             epoch: self.epoch.into(),
-            reachable: self.hears.0.to_be_bytes(),
+            reachable: self.reachable.0.to_be_bytes(),
             generation: self.generation.0.into(),
             lease_ms: self.lease.as_ms().into(),
             latency_us: U32::new(u32::try_from(self.latency.0).unwrap_or(u32::MAX)),
             state: self.state as u8,
             condition: [condition.lacks_link, condition.is_unmounting, condition.orders_by_machine].map(u8::from),
-            descriptor: self.person.to_raw(),
+            descriptor: self.descriptor.to_raw(),
             tolerance: RawTolerance::encode(tolerance),
         };
         let mut record = unsealed_record(SECTOR_BYTES, &raw);
@@ -133,7 +133,7 @@ impl Heartbeat {
         if let Some(stamp) = stamp {
             stamp.write_to(&mut record);
         }
-        seal.close(Kind::Beat, offset, &mut record);
+        seal.close(Kind::Heartbeat, offset, &mut record);
         record
     }
 
@@ -150,23 +150,29 @@ impl Heartbeat {
     /// # Errors
     /// The first check that the record fails.
     pub fn decode_with(seal: &Seal, offset: u64, record: &[u8]) -> Result<(Self, Option<Tolerance>), Flaw> {
-        let body = seal.open(Kind::Beat, offset, record)?;
+        let body = seal.open(Kind::Heartbeat, offset, record)?;
         let (raw, _) = RawHeartbeat::read_from_prefix(body).map_err(|_| Flaw::Short)?;
-        let state =
-            [State::Founding, State::Member, State::Frozen, State::Clean, State::Drained, State::DrainedInDoubt]
-                .into_iter()
-                .find(|state| *state as u8 == raw.state)
-                .ok_or(Flaw::Field("state"))?;
+        let state = [
+            State::Bootstrapping,
+            State::Member,
+            State::Suspended,
+            State::Clean,
+            State::Drained,
+            State::DrainedInDoubt,
+        ]
+        .into_iter()
+        .find(|state| *state as u8 == raw.state)
+        .ok_or(Flaw::Field("state"))?;
         let heartbeat = Self {
             nonce: Nonce(raw.nonce.get()),
             generation: Generation(raw.generation.get()),
             sequence: raw.sequence.get(),
             state,
             lease: Lease::from_ms(raw.lease_ms.get()).ok_or(Flaw::Field("lease"))?,
-            hears: SlotSet(u128::from_be_bytes(raw.reachable)),
+            reachable: SlotSet(u128::from_be_bytes(raw.reachable)),
             epoch: raw.epoch.get(),
             latency: Span(u64::from(raw.latency_us.get())),
-            person: NodeDescriptor::from_raw(&raw.descriptor)?,
+            descriptor: NodeDescriptor::from_raw(&raw.descriptor)?,
         };
         Ok((heartbeat, raw.tolerance.decode()?))
     }

@@ -22,7 +22,7 @@ pub struct JoinRequest {
     /// Increases with each rewrite, which happens at the heartbeat interval.
     pub sequence: u64,
     /// The members that have replied to the node's membership datagrams within `net_silent`.
-    pub hears: SlotSet,
+    pub reachable: SlotSet,
     /// The duration of the node's previous write and read of the area.
     pub latency: Span,
     /// The node has been admitted or has given up, so members must not admit this request.
@@ -33,7 +33,7 @@ pub struct JoinRequest {
     /// For each entry of `drained`: whether a write of its register failed and may still reach the disk.
     pub in_doubt: Vec<bool>,
     /// The node descriptor of the joining node.
-    pub person: NodeDescriptor,
+    pub descriptor: NodeDescriptor,
 }
 
 #[derive(Debug, Clone, Copy, FromBytes, IntoBytes, Immutable, KnownLayout)]
@@ -95,7 +95,7 @@ impl JoinRequest {
         let raw = RawJoinRequest {
             nonce: self.nonce.0.into(),
             sequence: self.sequence.into(),
-            reachable: self.hears.0.to_be_bytes(),
+            reachable: self.reachable.0.to_be_bytes(),
             latency_us: U32::new(u32::try_from(self.latency.0).unwrap_or(u32::MAX)),
             withdrawn: u8::from(self.withdrawn),
             in_doubt: self
@@ -107,7 +107,7 @@ impl JoinRequest {
             drained_count: u8::try_from(self.drained.len().min(DRAINED_COUNT_MAX)).unwrap_or(0),
             pad: 0,
             drained,
-            descriptor: self.person.to_raw(),
+            descriptor: self.descriptor.to_raw(),
         };
         let mut record = unsealed_record(SECTOR_BYTES, &raw);
         if let Some(version) = version {
@@ -132,7 +132,7 @@ impl JoinRequest {
         Ok(Self {
             nonce: Nonce(raw.nonce.get()),
             sequence: raw.sequence.get(),
-            hears: SlotSet(u128::from_be_bytes(raw.reachable)),
+            reachable: SlotSet(u128::from_be_bytes(raw.reachable)),
             latency: Span(u64::from(raw.latency_us.get())),
             withdrawn: raw.withdrawn != 0,
             drained: drained
@@ -144,7 +144,7 @@ impl JoinRequest {
                 })
                 .collect(),
             in_doubt: (0..drained.len()).map(|index| raw.in_doubt >> index & 1 != 0).collect(),
-            person: NodeDescriptor::from_raw(&raw.descriptor)?,
+            descriptor: NodeDescriptor::from_raw(&raw.descriptor)?,
         })
     }
 }

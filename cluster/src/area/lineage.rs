@@ -139,7 +139,7 @@ impl SlotLineage {
     ) -> Self {
         let mut lineage = Self { is_unused: matches!(heartbeat, Err(Flaw::Empty)), ..Self::default() };
         if let (Ok(heartbeat), Some(stamp)) = (heartbeat, LineageStamp::of(bytes)) {
-            let role = if stamp.role == 0 && heartbeat.state != State::Founding { WRITER } else { stamp.role };
+            let role = if stamp.role == 0 && heartbeat.state != State::Bootstrapping { WRITER } else { stamp.role };
             let last = SlotOwner::new(heartbeat.nonce, heartbeat.generation.0, heartbeat.sequence, role);
             let predecessors = stamp.predecessors.iter().copied().take_while(|owner| owner.nonce != 0);
             lineage.owners = std::iter::once(last).chain(predecessors).collect();

@@ -49,10 +49,10 @@ impl Slot {
             sequence,
             state: State::Member,
             lease: Lease::DEFAULT,
-            hears: SlotSet(0),
+            reachable: SlotSet(0),
             epoch: 1,
             latency: Span(0),
-            person: NodeDescriptor::empty(),
+            descriptor: NodeDescriptor::empty(),
         };
         let stamp = (role != 0).then(|| LineageStamp::new(&self.lineage(), sequence, role == WRITER));
         Self { heartbeat: heartbeat.encode_full(None, None, Default::default(), stamp.as_ref(), &SEAL, 0), register }

@@ -23,7 +23,7 @@ pub struct RegisterRecord {
     pub nonce: Nonce,
     /// The writer's node descriptor. It is repeated here because a late write of an earlier owner may overwrite the
     /// heartbeat, and peers need the descriptor to fence the writer.
-    pub person: NodeDescriptor,
+    pub descriptor: NodeDescriptor,
     /// The writer's Paxos state for deciding the next epoch.
     pub paxos: paxos::Register<Epoch>,
     /// The last epoch that the writer knows to be decided.
@@ -37,7 +37,7 @@ impl RegisterRecord {
         Self {
             sequence: 0,
             nonce: Nonce(0),
-            person: NodeDescriptor::empty(),
+            descriptor: NodeDescriptor::empty(),
             paxos: paxos::Register::empty(0),
             decided: Epoch::none(Lease::DEFAULT),
         }
@@ -81,7 +81,7 @@ impl RegisterRecord {
             accepted: self.paxos.accepted.as_ref().map_or(0, |(ballot, _)| *ballot).into(),
             value: RawEpoch::from(self.paxos.accepted.as_ref().map_or(&self.decided, |(_, value)| value)),
             decided: RawEpoch::from(&self.decided),
-            descriptor: self.person.to_raw(),
+            descriptor: self.descriptor.to_raw(),
         };
         let mut record = unsealed_record(REGISTER_BYTES, &raw);
         seal.close(Kind::Register, offset, &mut record);
@@ -100,7 +100,7 @@ impl RegisterRecord {
         Ok(Self {
             sequence: raw.sequence.get(),
             nonce: Nonce(raw.nonce.get()),
-            person: NodeDescriptor::from_raw(&raw.descriptor)?,
+            descriptor: NodeDescriptor::from_raw(&raw.descriptor)?,
             paxos: paxos::Register {
                 instance: raw.instance.get(),
                 promised: raw.promised.get(),

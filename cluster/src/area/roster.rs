@@ -103,7 +103,7 @@ pub struct PresentNode {
     /// `None` if none of its records has been read.
     pub version: Option<LunfsVersion>,
     /// It is in single-node mode, as commands on unmounted volumes are.
-    pub is_sole: bool,
+    pub is_single_node: bool,
 }
 
 /// A node whose last mount has ended.
@@ -175,12 +175,12 @@ impl Roster {
     pub fn observe(&mut self, epoch: &Epoch, present: &[PresentNode], time_s: u64) {
         let id = |node: NodeId| (node.slot, node.generation);
         let is_member = |(slot, generation)| epoch.member(slot).is_some_and(|node| node.generation == generation);
-        for PresentNode { node, name, version, is_sole } in present {
+        for PresentNode { node, name, version, is_single_node } in present {
             let is_new = match self.entries.get(name) {
                 // Of several members with one name, the roster follows one.
                 Some(known) => epoch.has(*node) && !is_member(known.id),
                 // A victim in single-node mode is usually a killed offline command, so it gets no entry.
-                None => epoch.has(*node) || !is_sole,
+                None => epoch.has(*node) || !is_single_node,
             };
             if let Some(version) = version.filter(|_| is_new) {
                 self.update(
@@ -344,7 +344,7 @@ mod tests {
 
     fn present(name: &str, slot: u8, generation: u32) -> PresentNode {
         let node = NodeId { slot: SlotNo(slot), generation: Generation(generation), nonce: Nonce(slot.into()) };
-        PresentNode { node, name: name.to_owned(), version: Some(LunfsVersion::own()), is_sole: false }
+        PresentNode { node, name: name.to_owned(), version: Some(LunfsVersion::own()), is_single_node: false }
     }
 
     fn epoch(number: u64, members: &[PresentNode]) -> Epoch {

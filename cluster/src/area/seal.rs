@@ -24,7 +24,7 @@ pub enum Kind {
     /// Join request.
     Claim = 2,
     /// Disk heartbeat.
-    Beat = 3,
+    Heartbeat = 3,
     /// Paxos register and decided epoch of a node.
     Register = 4,
     /// Entry of an event log ring.

@@ -52,7 +52,7 @@ pub struct Slot {
     /// Its number.
     pub number: SlotNo,
     /// The heartbeat.
-    pub beat: DecodedRecord<Heartbeat>,
+    pub heartbeat: DecodedRecord<Heartbeat>,
     /// Both copies of the Paxos register.
     pub registers: [DecodedRecord<RegisterRecord>; 2],
 }
@@ -61,7 +61,7 @@ impl Slot {
     /// Whether no node has ever used the slot.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.beat.is_empty() && self.registers.iter().all(DecodedRecord::is_empty)
+        self.heartbeat.is_empty() && self.registers.iter().all(DecodedRecord::is_empty)
     }
 
     /// Whether both register copies are corrupt, so that the slot cannot vote.
@@ -79,7 +79,9 @@ impl Survey {
         let layout = &header.layout;
         let slot = |number| Slot {
             number,
-            beat: decode_at(area, layout.slot(number), SECTOR_BYTES, |at, bytes| Heartbeat::decode(seal, at, bytes)),
+            heartbeat: decode_at(area, layout.slot(number), SECTOR_BYTES, |at, bytes| {
+                Heartbeat::decode(seal, at, bytes)
+            }),
             registers: [0, 1].map(|copy| {
                 decode_at(area, layout.register(number, copy), REGISTER_BYTES, |at, bytes| {
                     RegisterRecord::decode(seal, at, bytes)

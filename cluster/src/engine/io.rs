@@ -18,7 +18,7 @@ pub struct Config {
     /// The lease from the header, for the first epoch.
     pub lease: Lease,
     /// The descriptor that this node publishes: how peers can reach it and fence it.
-    pub person: NodeDescriptor,
+    pub descriptor: NodeDescriptor,
     /// The seed for nonces and random delays: 64 random bits that differ for each process.
     pub seed: u64,
     /// This node can power peers off through fence agents.
@@ -68,7 +68,7 @@ pub enum Message {
     /// The reply to a `Ping`.
     Pong,
     /// The cluster area has changed; the receiver should read it soon.
-    Look,
+    ReadArea,
 }
 
 impl Message {
@@ -78,7 +78,7 @@ impl Message {
         match self {
             Self::Ping => 1,
             Self::Pong => 2,
-            Self::Look => 3,
+            Self::ReadArea => 3,
         }
     }
 
@@ -88,7 +88,7 @@ impl Message {
         match byte {
             1 => Some(Self::Ping),
             2 => Some(Self::Pong),
-            3 => Some(Self::Look),
+            3 => Some(Self::ReadArea),
             _ => None,
         }
     }
@@ -210,11 +210,11 @@ pub enum Input {
     /// An epoch lists this node as [leaving](Epoch::leaving), and it has transferred its lock state to its peers, so it
     /// may leave. Without this input it leaves like an evicted node after
     /// [`transfer_limit`](crate::times::Times::transfer_limit).
-    HandedOver {
+    LocksTransferred {
         /// The epoch of the transfer. If a later one has been decided, the transfer must be repeated.
         epoch: u64,
     },
-    /// The reply to [`Output::Expelled`]: the lease gate is closed permanently, and every write that passed it has
+    /// The reply to [`Output::Evicted`]: the lease gate is closed permanently, and every write that passed it has
     /// completed. If one failed, it may reach the disk late, so [`drain`](crate::times::Times::drain) must have passed
     /// since.
     Drained,
@@ -223,9 +223,9 @@ pub enum Input {
         /// The victim.
         victim: NodeId,
         /// The fencing method.
-        rung: FenceMethodKind,
+        method: FenceMethodKind,
         /// Whether it succeeded, so that the victim certainly submits no more writes.
-        proven: bool,
+        is_confirmed: bool,
     },
     /// The reply to [`Output::AskGone`]: the process has exited. The engine waits the drain time for its late writes.
     Gone {
@@ -310,13 +310,13 @@ pub enum Output {
     PetWatchdog,
     /// This node is suspended: its lease has ended and the lease gate is closed. Invalidate the kernel's caches. The
     /// gate may open again.
-    Frozen,
+    Suspended,
     /// The suspension has ended: the lease is valid again, and no peer has taken over.
-    Thawed,
+    Resumed,
     /// This incarnation has lost its membership. Close the lease gate permanently, abort the mount's connection, wait
     /// for the writes in flight, then report [`Input::Drained`]. The engine then joins again automatically. A
     /// bootstrapping node may get this before [`Output::Joined`].
-    Expelled {
+    Evicted {
         /// The incarnation that has ended.
         node: NodeId,
         /// The reason.
@@ -327,9 +327,9 @@ pub enum Output {
         /// The victim.
         victim: NodeId,
         /// The fencing method.
-        rung: FenceMethodKind,
+        method: FenceMethodKind,
         /// The victim's node descriptor.
-        person: NodeDescriptor,
+        descriptor: NodeDescriptor,
     },
     /// Check whether the process of a same-host peer has exited. Report [`Input::Gone`] if that is certain, and nothing
     /// otherwise. Do not kill the process: no eviction has been decided.
@@ -337,7 +337,7 @@ pub enum Output {
         /// The peer, which ran in the current boot of this host.
         node: NodeId,
         /// Its node descriptor.
-        person: NodeDescriptor,
+        descriptor: NodeDescriptor,
     },
     /// Recover a victim's journal, then report [`Input::Recovered`]. The victim is fenced, and no other node recovers
     /// it.

@@ -203,7 +203,7 @@ impl Engine {
             out: VecDeque::new(),
             config,
         };
-        engine.evidence.note_boot(engine.config.person.host.boot, now);
+        engine.evidence.note_boot(engine.config.descriptor.host.boot, now);
         engine.begin_incarnation();
         engine
     }
@@ -223,8 +223,8 @@ impl Engine {
             Input::Equipped { fences, watchdog, has_agent } => {
                 // A later change would differ from the descriptor that peers have read.
                 if self.phase == Phase::Registering {
-                    self.config.person.fences = fences;
-                    self.config.person.watchdog = watchdog;
+                    self.config.descriptor.fences = fences;
+                    self.config.descriptor.watchdog = watchdog;
                     self.config.has_agent = has_agent;
                 }
             }
@@ -242,9 +242,9 @@ impl Engine {
                 self.leaving.get_or_insert((clean || mutant!(UncleanLeaveCountsAsClean), now));
                 self.heartbeat.schedule_by(now);
             }
-            Input::HandedOver { epoch } => self.has_transferred_locks |= epoch == self.epoch.number,
+            Input::LocksTransferred { epoch } => self.has_transferred_locks |= epoch == self.epoch.number,
             Input::Drained => self.handle_drained(),
-            Input::Fenced { victim, rung: method, proven: succeeded } => {
+            Input::Fenced { victim, method, is_confirmed: succeeded } => {
                 self.handle_fence_result(victim, method, succeeded, now)
             }
             Input::Gone { node } => self.incarnations.record_queried_exit(node, now),
@@ -385,7 +385,7 @@ impl Engine {
         self.mark_resume_failed();
         self.record_own("node_lost", &format!("lost its membership: {reason}"));
         self.phase = Phase::Draining { node, is_drained: false };
-        self.out.push_back(Output::Expelled { node, reason });
+        self.out.push_back(Output::Evicted { node, reason });
     }
 
     /// Notes that the filesystem of the ended incarnation has no I/O in flight any more.
@@ -453,7 +453,7 @@ impl Engine {
         if !self.is_suspended {
             self.is_suspended = true;
             self.record_gate_closed();
-            self.out.push_back(Output::Frozen);
+            self.out.push_back(Output::Suspended);
         }
     }
 

@@ -98,7 +98,7 @@ pub fn config(number: u8, fences: Fences) -> Config {
         seal: seal(),
         layout: LAYOUT,
         lease: Lease::DEFAULT,
-        person: NodeDescriptor {
+        descriptor: NodeDescriptor {
             name: format!("n{number}"),
             addresses: Vec::new(),
             host,
@@ -327,7 +327,7 @@ impl Script {
                 None
             }
             Output::EpochChanged { epoch } if !self.nodes[number].lock_transfer_hangs => {
-                let input = Input::HandedOver { epoch: epoch.number };
+                let input = Input::LocksTransferred { epoch: epoch.number };
                 self.nodes[number].outputs.push(Output::EpochChanged { epoch });
                 Some(input)
             }

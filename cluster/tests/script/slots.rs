@@ -15,7 +15,7 @@ pub fn are_wasted() -> bool {
     });
     for _ in 0..6000 {
         script.run(100);
-        if script.nodes[node].outputs.drain(..).any(|output| matches!(output, Output::Expelled { .. })) {
+        if script.nodes[node].outputs.drain(..).any(|output| matches!(output, Output::Evicted { .. })) {
             script.handle(node, Input::Drained);
         }
     }

@@ -74,8 +74,8 @@ fn overlaps(script: &mut Script, node: usize, victim: NodeId) -> bool {
         for fencer in 0..script.nodes.len() {
             let is_fence = |output: &mut Output| matches!(output, Output::Fence { .. });
             for output in script.nodes[fencer].outputs.extract_if(.., is_fence).collect::<Vec<_>>() {
-                let Output::Fence { victim, rung: method, .. } = output else { continue };
-                script.handle(fencer, Input::Fenced { victim, rung: method, proven: true });
+                let Output::Fence { victim, method, .. } = output else { continue };
+                script.handle(fencer, Input::Fenced { victim, method, is_confirmed: true });
             }
         }
         script.run(10);
@@ -217,7 +217,7 @@ fn with_successor_of(fences: Fences) -> (Script, NodeId) {
 }
 
 pub fn has_given_up(script: &Script) -> bool {
-    script.nodes[1].outputs.iter().any(|output| matches!(output, Output::Expelled { .. }))
+    script.nodes[1].outputs.iter().any(|output| matches!(output, Output::Evicted { .. }))
 }
 
 fn unfenced_node_does_not_resume() -> bool {
@@ -292,7 +292,7 @@ fn removed_watchdog() -> bool {
     [Span::ms(91_000), Span(0)].into_iter().any(|watchdog| {
         script.handle_stall(1, StallInput::FencingChanged { has_agent: false, trusts_silence: false, watchdog });
         script.run(1000);
-        script.register(slot).person.watchdog != watchdog
+        script.register(slot).descriptor.watchdog != watchdog
     })
 }
 

@@ -41,7 +41,7 @@ fn pause(script: &mut Script, node: usize, meanwhile: impl FnOnce(&mut Script)) 
 fn renewals(script: &mut Script, node: usize) -> usize {
     script.nodes[node].outputs.clear();
     script.run(10_000);
-    let before = script.nodes[node].outputs.iter().take_while(|output| !matches!(output, Output::Expelled { .. }));
+    let before = script.nodes[node].outputs.iter().take_while(|output| !matches!(output, Output::Evicted { .. }));
     before.filter(|output| matches!(output, Output::LeaseUntil { .. })).count()
 }
 
@@ -63,8 +63,9 @@ fn evicted_between_heartbeats() -> bool {
         script.run_until("the peer proposes", |script| !script.nodes[0].hanging.is_empty());
         // A datagram that the victim sent before the pause arrives.
         script.handle(0, Input::Received { from: victim.nonce, message: cluster::engine::io::Message::Ping });
-        script
-            .run_until("the peer states it", |script| script.heartbeat(peer.slot).unwrap().hears.contains(victim.slot));
+        script.run_until("the peer states it", |script| {
+            script.heartbeat(peer.slot).unwrap().reachable.contains(victim.slot)
+        });
         script.set_write_policy(0, |kind, _| {
             if kind == WriteKind::Heartbeat { WriteOutcome::Hangs } else { WriteOutcome::Succeeds }
         });

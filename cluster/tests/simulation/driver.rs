@@ -134,7 +134,7 @@ impl Simulation {
                 let Some(node) = self.process(machine, number).and_then(|process| process.node) else { return };
                 // A leaving node transfers its lock state, which takes a while and may never finish.
                 if epoch.has(node) && epoch.leaving.contains(node.slot) && self.rng.permille(950) {
-                    let input = Input::HandedOver { epoch: epoch.number };
+                    let input = Input::LocksTransferred { epoch: epoch.number };
                     let soon = now + self.rng.within(MS..200 * MS);
                     self.departures.transferred_locks.insert((node, epoch.number));
                     self.schedule(soon, Event::Deliver { machine, process: number, input });
@@ -151,20 +151,20 @@ impl Simulation {
                 self.check(lease_is_backed::lease(until, heartbeat));
             }
             Output::PetWatchdog => self.pet(machine, number),
-            Output::Frozen => {
+            Output::Suspended => {
                 self.log(|| format!("m{machine}: process {number} is frozen"));
                 if let Some(process) = self.process(machine, number) {
                     process.gate_until = Tick(0);
                     process.is_suspended = true;
                 }
             }
-            Output::Thawed => {
+            Output::Resumed => {
                 self.log(|| format!("m{machine}: process {number} has thawed"));
                 if let Some(process) = self.process(machine, number) {
                     process.is_suspended = false;
                 }
             }
-            Output::Expelled { node, reason } => {
+            Output::Evicted { node, reason } => {
                 self.log(|| format!("m{machine}: process {number}, which was {node}, is expelled: {reason:?}"));
                 if let Some(process) = self.process(machine, number) {
                     process.has_lost_membership = true;
@@ -176,7 +176,7 @@ impl Simulation {
                     process.resuming = process.engine.may_resume().then_some(resuming);
                 }
             }
-            Output::Fence { victim, rung: method, person: descriptor } => {
+            Output::Fence { victim, method, descriptor } => {
                 self.log(|| format!("m{machine}: fences {victim} by {method:?}"));
                 let known = self.process(machine, number).map(|process| process.engine.epoch());
                 let decided = known.map_or(Ok(()), |known| fenced_after_decided::check(victim, known));
@@ -185,7 +185,7 @@ impl Simulation {
                 let pid = descriptor.host.pid;
                 self.schedule(soon, Event::Fence { machine, process: number, victim, method, pid });
             }
-            Output::AskGone { node, person: descriptor } => {
+            Output::AskGone { node, descriptor } => {
                 self.schedule(now, Event::PollExit { machine, process: number, node, pid: descriptor.host.pid });
             }
             Output::Occupied { by } => self.log(|| format!("m{machine}: occupied by {by:?}")),

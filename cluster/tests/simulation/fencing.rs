@@ -11,7 +11,7 @@ impl Simulation {
             return;
         }
         let roll = self.rng.within(0..100);
-        let result = |succeeded| Input::Fenced { victim, rung: method, proven: succeeded };
+        let result = |succeeded| Input::Fenced { victim, method, is_confirmed: succeeded };
         let victim_machine = self.machine_of.get(&u64::from(pid)).copied();
         match method {
             FenceMethodKind::Reservation => {

@@ -87,13 +87,13 @@ impl Simulation {
             seal: seal(),
             layout: LAYOUT,
             lease: self.lease,
-            person: NodeDescriptor {
+            descriptor: NodeDescriptor {
                 name: format!("m{machine}p{number}"),
                 addresses: Vec::new(),
                 host: HostProcess { machine: id, boot, namespaces: 1, start_time: number, pid: number as u32 },
                 fences,
                 watchdog: if self.mode == FenceMode::Watchdog { Span(WATCHDOG) } else { Span(0) },
-                is_sole: false,
+                is_single_node: false,
                 has_private_layer: false,
                 protocols: Protocols::default(),
             },

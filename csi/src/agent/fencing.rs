@@ -106,8 +106,8 @@ impl TaintFencer {
                 // The daemon sees a heartbeat up to a lease late, and measures the heartbeat age only from the time it
                 // joined.
                 let age = Duration::from_millis(node.silent_ms.saturating_add(nodes.lease_ms.into()));
-                let alive_at = asked.checked_sub(age).filter(|_| node.is_heard || node.is_asked);
-                Incarnation { name: node.name, id: node.id, is_unfenced: node.state == NodeState::Doubtful, alive_at }
+                let alive_at = asked.checked_sub(age).filter(|_| node.is_reachable || node.is_asked);
+                Incarnation { name: node.name, id: node.id, is_unfenced: node.state == NodeState::Unfenced, alive_at }
             });
             return Ok((Uuid::from_bytes(uuid), all.collect()));
         }
@@ -171,7 +171,7 @@ impl TaintFencer {
     fn confirm(&self, ids: Vec<String>) -> anyhow::Result<()> {
         if let Some(daemon) = status::daemon(&self.config.mount_point()) {
             // A node's recovery can wait for the confirmation of the next, so none is skipped after an error.
-            let results: Vec<_> = ids.into_iter().map(|node| daemon.call(Command::Bury { node }).map(drop)).collect();
+            let results: Vec<_> = ids.into_iter().map(|node| daemon.call(Command::Evict { node }).map(drop)).collect();
             return Ok(results.into_iter().collect::<Result<(), _>>()?);
         }
         let arguments = [OsStr::new("--confirm-dead"), self.config.device.as_ref()];

@@ -54,14 +54,14 @@ impl Holders {
         fs::create_dir_all(&self.links).or_status("record the target path")?;
         ignore(Errno::EXIST, rustix::fs::symlink(target, self.link(target))).or_status("record the target path")?;
         let inode = rustix::fs::fstat(volume).or_status("open the volume")?.st_ino;
-        let is_sole = access.excludes_pods();
-        match self.pool.daemon()?.call_extended(ExtendedCommand::LockDirectory { inode, holder, is_sole }) {
+        let is_single_node = access.excludes_pods();
+        match self.pool.daemon()?.call_extended(ExtendedCommand::LockDirectory { inode, holder, is_single_node }) {
             Ok(_) => Ok(Some(call)),
             Err(ControlError::Refused { errno: libc::EBUSY, message }) => Err(Status::failed_precondition(format!(
                 "the volume's access mode admits one {}, and {message}; it is free once that pod has ended or its node \
                  is fenced. A Deployment needs the strategy Recreate{}",
-                if is_sole { "pod" } else { "writing node" },
-                if is_sole { "" } else { "; a reader needs 'readOnly: true' beside its claimName" }
+                if is_single_node { "pod" } else { "writing node" },
+                if is_single_node { "" } else { "; a reader needs 'readOnly: true' beside its claimName" }
             ))),
             Err(error) if error.is_unknown_command() => {
                 Err(Status::unavailable("cannot lock the volume until the agent has upgraded the pool's daemon"))

@@ -71,7 +71,8 @@ pub(super) async fn contention(
         paths.extend(lock.path.map(|path| (lock.name, path)));
     }
     let mut counters = vec![local_counters(fs, local)];
-    let peers = nodes.nodes.iter().filter(|node| !node.is_asked && node.is_heard && node.state == NodeState::Member);
+    let peers =
+        nodes.nodes.iter().filter(|node| !node.is_asked && node.is_reachable && node.state == NodeState::Member);
     let replies = join_all(peers.map(async |node| Some((node, fs.peer_stats(node.journal?).await?)))).await;
     for (node, peer) in replies.into_iter().flatten() {
         // Releases up to 0.4.0 also rank iopen glocks.

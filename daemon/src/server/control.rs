@@ -184,7 +184,7 @@ impl ControlServer {
                 let locks = self.cluster()?.locks(self.waiting()).await;
                 serde_json::to_value(locks).map_err(|error| error_reply(Errno::IO, error.to_string()))
             }
-            Command::Bury { node } => self.cluster()?.confirm_dead(&node).await.map(|()| Value::Null),
+            Command::Evict { node } => self.cluster()?.confirm_dead(&node).await.map(|()| Value::Null),
             Command::Thaw => self.thaw().await.map(|()| Value::Null),
             command => self
                 .until_unmounting(self.execute_fs_command(command, client))
@@ -240,9 +240,9 @@ impl ControlServer {
                 Ok(Value::Null)
             }
             ExtendedCommand::Takeover => reply(&self.takeover),
-            ExtendedCommand::LockDirectory { inode, holder, is_sole } => {
+            ExtendedCommand::LockDirectory { inode, holder, is_single_node } => {
                 let is_awaited = || !client.has_disconnected.load(Ordering::Relaxed);
-                reply(self.directory_locks()?.lock(FuseNodeId(inode), (holder, is_sole), is_awaited).await?)
+                reply(self.directory_locks()?.lock(FuseNodeId(inode), (holder, is_single_node), is_awaited).await?)
             }
             ExtendedCommand::UnlockDirectory { holder } => reply(self.directory_locks()?.unlock(holder).await?),
             ExtendedCommand::Affected { directories } => reply(self.affected(directories).await?),
@@ -430,7 +430,7 @@ impl ControlServer {
     /// Executes a command that concerns the filesystem and not the cluster.
     async fn execute_fs_command(&self, command: Command, client: &ControlClient) -> Result<Value, FsError> {
         match command {
-            Command::Nodes | Command::Locks | Command::Bury { .. } | Command::Thaw => {
+            Command::Nodes | Command::Locks | Command::Evict { .. } | Command::Thaw => {
                 return Err(FsError::Bug("a cluster command reached the filesystem dispatcher"));
             }
             Command::Volume => return value(self.space().await?.volume),

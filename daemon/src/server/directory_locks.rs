@@ -55,13 +55,13 @@ impl DirectoryLocks {
         self.tracker.ledger().directory_locks().filter(|it| it.0 == node).map(|(_, holder)| holder).collect()
     }
 
-    /// Locks the directory for `holder`. With `is_sole`, fails if another holder on this node has it. `is_awaited`
+    /// Locks the directory for `holder`. With `is_single_node`, fails if another holder on this node has it. `is_awaited`
     /// returns false once the client has given up; the lock is then not recorded, because the client may already have
     /// sent its unlock.
     pub(super) async fn lock(
         &self,
         node: FuseNodeId,
-        (holder, is_sole): (u64, bool),
+        (holder, is_single_node): (u64, bool),
         is_awaited: impl Fn() -> bool,
     ) -> Result<(), ErrorReply> {
         let _stripe = self.lock_stripe(node).await;
@@ -69,7 +69,7 @@ impl DirectoryLocks {
         if holders.contains(&holder) {
             return Ok(());
         }
-        if is_sole && !holders.is_empty() {
+        if is_single_node && !holders.is_empty() {
             return Err(conflict("it is already in use on this node"));
         }
         let kind = LockKind::Exclusive;

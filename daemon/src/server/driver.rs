@@ -127,7 +127,7 @@ pub(super) fn run(request: &MountRequest, role: DaemonRole<'_>, reporter: &mut R
             Ok(())
         }
         (Ending::Evicted, CacheMode::Unseen) => Err(MountError::Outdated { device: paths.device.clone() }),
-        (Ending::Evicted, _) => Err(MountError::Expelled { device: paths.device.clone() }),
+        (Ending::Evicted, _) => Err(MountError::Evicted { device: paths.device.clone() }),
         _ => result,
     }
 }

@@ -22,7 +22,7 @@ pub enum Input {
         /// The requested mode.
         mode: Mode,
         /// The request flags, which apply if the mode cannot be granted at once.
-        manner: RequestFlags,
+        flags: RequestFlags,
     },
     /// Locks a resource that no peer can know yet, because this node has just created the object behind it. This node
     /// becomes the master and holds the lock at once, without waiting for a message. [`Output::Registered`] says when
@@ -44,7 +44,7 @@ pub enum Input {
         /// The new mode.
         mode: Mode,
         /// The request flags, which apply if the mode cannot be granted at once.
-        manner: RequestFlags,
+        flags: RequestFlags,
         /// The new LVB. Allowed only in a down-conversion from PW or EX.
         value: Option<Vec<u8>>,
     },
@@ -74,11 +74,11 @@ pub enum Input {
         /// The resource.
         name: ResourceName,
     },
-    /// Supplies the current LVB for a glimpse, in reply to [`Output::Show`].
-    Show {
-        /// The requester of the glimpse, as in [`Output::Show`].
-        asker: NodeId,
-        /// The ID of the glimpse, as in [`Output::Show`].
+    /// Supplies the current LVB for a glimpse, in reply to [`Output::GlimpseCallback`].
+    GlimpseCallback {
+        /// The requester of the glimpse, as in [`Output::GlimpseCallback`].
+        requester: NodeId,
+        /// The ID of the glimpse, as in [`Output::GlimpseCallback`].
         glimpse: GlimpseId,
         /// The LVB that the holder would set if it unlocked at this moment, or `None` if it does not know.
         value: Option<Vec<u8>>,
@@ -218,10 +218,10 @@ pub enum Output {
         holders: Vec<NodeId>,
     },
     /// A glimpse callback: a node asks for an LVB that this node's lock may change. The lock stays granted. The caller
-    /// must always reply with [`Input::Show`], even if it has unlocked meanwhile.
-    Show {
+    /// must always reply with [`Input::GlimpseCallback`], even if it has unlocked meanwhile.
+    GlimpseCallback {
         /// The requester of the glimpse.
-        asker: NodeId,
+        requester: NodeId,
         /// The requester's ID for the glimpse.
         glimpse: GlimpseId,
         /// This node's PW or EX lock.
@@ -230,7 +230,7 @@ pub enum Output {
     /// The reply to a byte-range request.
     Range {
         /// The ID of the request.
-        wish: RangeId,
+        range_id: RangeId,
         /// The result.
         answer: RangeAnswer,
     },

@@ -29,7 +29,7 @@ impl Lockspace {
         match self.directory.assigned_node(name) {
             Some(directory_node) if directory_node == self.me => self.directory_request(requester, name, request),
             Some(directory_node) => {
-                self.send(directory_node, &Message::Bounce { asker: requester, term: u32::MAX, name, wish: request })
+                self.send(directory_node, &Message::Bounce { requester, term: u32::MAX, name, range_id: request })
             }
             None => (),
         }
@@ -47,7 +47,7 @@ impl Lockspace {
     ) {
         match self.table.find(name).filter(|resource| self.masters(*resource)) {
             Some(resource) => self.master_request(requester, resource, &request),
-            None => self.send(from, &Message::Bounce { asker: requester, term, name, wish: request }),
+            None => self.send(from, &Message::Bounce { requester, term, name, range_id: request }),
         }
     }
 

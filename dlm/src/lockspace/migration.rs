@@ -129,7 +129,7 @@ impl Lockspace {
         match self.directory.assigned_node(name) {
             Some(directory_node) if directory_node == self.me => self.directory_request(requester, name, request),
             Some(directory_node) => {
-                self.send(directory_node, &Message::Bounce { asker: requester, term: u32::MAX, name, wish: request })
+                self.send(directory_node, &Message::Bounce { requester, term: u32::MAX, name, range_id: request })
             }
             None => (),
         }

@@ -86,7 +86,7 @@ pub struct Counts {
     /// Directory records: names in this node's buckets that another node masters.
     pub directory: usize,
     /// Retained locks: locks of victims that are kept until the victim is fenced or its journal is scanned.
-    pub ghosts: usize,
+    pub retained: usize,
     /// Held and requested byte ranges, counted like `locks`.
     pub ranges: usize,
 }
@@ -180,14 +180,14 @@ impl Lockspace {
 
     fn apply(&mut self, input: Input) -> Result<(), Misuse> {
         match input {
-            Input::Request { lock, name, mode, manner: flags } => self.request_lock(lock, name, mode, flags),
+            Input::Request { lock, name, mode, flags } => self.request_lock(lock, name, mode, flags),
             Input::Create { lock, name, mode } => self.create(lock, name, mode),
-            Input::Convert { lock, mode, manner: flags, value } => self.convert(lock, mode, flags, value),
+            Input::Convert { lock, mode, flags, value } => self.convert(lock, mode, flags, value),
             Input::Unlock { lock, value } => self.unlock(lock, value),
             Input::Cancel { lock } => self.cancel(lock),
             Input::Glimpse { glimpse, name } => self.glimpse(glimpse, GlimpseQuery { name, holders: false }),
             Input::WhoHolds { glimpse, name } => self.glimpse(glimpse, GlimpseQuery { name, holders: true }),
-            Input::Show { asker: requester, glimpse, value } => self.supply_value(requester, glimpse, value),
+            Input::GlimpseCallback { requester, glimpse, value } => self.supply_value(requester, glimpse, value),
             Input::Range(input) => self.range(input),
             Input::Frame { from, bytes } => {
                 self.frame(from, bytes);
@@ -254,7 +254,7 @@ impl Lockspace {
             resources: self.table.resource_count(),
             locks: self.table.lock_count(),
             directory: self.directory.len(),
-            ghosts: self.victims.retained_count(),
+            retained: self.victims.retained_count(),
             ranges: self.ranges.count(),
         }
     }

@@ -213,13 +213,13 @@ impl Lockspace {
         let Some(master) = self.table.resource(resource).map(|resource| resource.master) else { return };
         match master {
             Master::Here => self.process_request(lock),
-            Master::Member(slot) if converts => self.send_slot(slot, &Message::Convert { wish: request }),
-            Master::Member(slot) => self.send_slot(slot, &Message::Request { name, wish: request }),
+            Master::Member(slot) if converts => self.send_slot(slot, &Message::Convert { range_id: request }),
+            Master::Member(slot) => self.send_slot(slot, &Message::Request { name, range_id: request }),
             // The conversion is sent after the lock has been reported to the next master.
             Master::Lost | Master::Unknown if converts => (),
             Master::Lost | Master::Unknown => match self.directory.node_of(bucket_of(name)) {
                 Some(directory_node) if directory_node == self.me => self.directory_request(self.me, name, request),
-                Some(directory_node) => self.send(directory_node, &Message::Request { name, wish: request }),
+                Some(directory_node) => self.send(directory_node, &Message::Request { name, range_id: request }),
                 None => (),
             },
         }

@@ -299,8 +299,8 @@ impl Lockspace {
             Message::Request { .. }
             | Message::Forward { .. }
             | Message::Bounce { .. }
-            | Message::Look { .. }
-            | Message::Show { .. }
+            | Message::Glimpse { .. }
+            | Message::GlimpseCallback { .. }
             | Message::Offer { .. }
             | Message::HoldsMaster { .. }
             | Message::HoldsLock { .. }
@@ -317,8 +317,8 @@ impl Lockspace {
             {
                 self.fault(from, Fault::Order("a report"));
             }
-            Message::Request { name, wish: request } => self.on_request(from, name, request),
-            Message::Bounce { asker: requester, term, name, wish: request } => {
+            Message::Request { name, range_id: request } => self.on_request(from, name, request),
+            Message::Bounce { requester, term, name, range_id: request } => {
                 self.on_bounce(from, requester, term, name, request)
             }
             Message::HoldsMaster { name } => self.on_holds_master(from, name),
@@ -336,7 +336,7 @@ impl Lockspace {
             {
                 self.fault(from, Fault::Place("a directory node message"));
             }
-            Message::Forward { asker: requester, term, name, wish: request } => {
+            Message::Forward { requester, term, name, range_id: request } => {
                 self.on_forward(from, requester, term, name, request)
             }
             Message::BeMaster { lock, term, name } => self.on_be_master(from, lock, term, name),
@@ -347,7 +347,7 @@ impl Lockspace {
             Message::Queued { lock, op } => self.on_queued(from, lock, op),
             Message::Refused { lock, op, reason } => self.on_refused(from, lock, op, reason),
             Message::Blocking { lock, mode } => self.on_blocking(lock, mode),
-            Message::Convert { wish: request } => self.on_convert(from, &request, may_lack_lock),
+            Message::Convert { range_id: request } => self.on_convert(from, &request, may_lack_lock),
             Message::Down { .. } | Message::Unlock { .. } if late && mutant!(LateReleaseDropped) => (),
             Message::Down { lock, op, mode, value } => self.on_down(from, lock, op, mode, value, may_lack_lock),
             Message::Unlock { lock, value } => self.on_unlock(from, lock, value),
@@ -363,29 +363,33 @@ impl Lockspace {
             Message::Taken { name, taken } => self.on_taken(from, name, taken),
             Message::Moved { name, new } => self.on_moved(from, name, new),
             // A glimpse: the request to the master, its callback to a holder, and the reply (`lvb/glimpse.rs`).
-            Message::Look { asker: requester, glimpse, name, holders } => {
-                self.on_look(from, requester, glimpse, GlimpseQuery { name, holders });
+            Message::Glimpse { requester, glimpse, name, holders } => {
+                self.on_glimpse(from, requester, glimpse, GlimpseQuery { name, holders });
             }
-            Message::Show { asker: requester, glimpse, lock } => self.on_show(requester, glimpse, lock),
-            Message::Seen { glimpse, value } => self.on_seen(glimpse, value),
-            // Byte-range locks (`ranges/`). `RangeGiven` releases a range, and `clock` is a logical clock.
-            Message::RangeAsk { name, wish: request, lock, manner: flags, round, clock } => {
+            Message::GlimpseCallback { requester, glimpse, lock } => self.on_glimpse_callback(requester, glimpse, lock),
+            Message::GlimpseReply { glimpse, value } => self.on_glimpse_reply(glimpse, value),
+            // Byte-range locks (`ranges/`). `RangeRelease` releases a range, and `clock` is a logical clock.
+            Message::RangeRequest { name, range_id: request, lock, flags, round, clock } => {
                 let request = RangeLockRequest { round, ..RangeLockRequest::new(request, lock, flags) };
                 self.on_range_request(from, name, request, clock, may_lack_lock);
             }
-            Message::RangeAnswered { wish: request, answer, round, clock } => {
+            Message::RangeAnswered { range_id: request, answer, round, clock } => {
                 if self.observe_clock(from, clock) {
                     self.on_range_answered(from, request, answer, round);
                 }
             }
-            Message::RangeGiven { name, owner, range, shared } => {
+            Message::RangeRelease { name, owner, range, shared } => {
                 self.on_range_release(from, name, owner, (range, shared), may_lack_lock);
             }
-            Message::RangeCancel { name, wish: request } => self.on_range_cancel(from, name, request, may_lack_lock),
+            Message::RangeCancel { name, range_id: request } => {
+                self.on_range_cancel(from, name, request, may_lack_lock)
+            }
             Message::HoldsRange { name, lock } => self.on_holds_range(from, name, lock),
             // Deadlock detection (`ranges/deadlock.rs`).
-            Message::ProbeWish { probe, name, wish: request } => self.on_probe_request(from, probe, name, request),
-            Message::ProbeAnew { name, wish: request, clock } => self.on_probe_restart(from, name, request, clock),
+            Message::ProbeRequest { probe, name, range_id: request } => {
+                self.on_probe_request(from, probe, name, request)
+            }
+            Message::ProbeAgain { name, range_id: request, clock } => self.on_probe_restart(from, name, request, clock),
             Message::ProbeHolders { probe, name, wanted } => self.on_probe_holders(from, probe, name, wanted),
             Message::Unregister { name, term } => self.on_unregister(from, name, term),
         }

@@ -169,10 +169,10 @@ impl RangeTable {
         let &RangeLockRequest { id, lock, flags, .. } = required(self.requests.get(&at), "a range request")?;
         let blocker = self.held.blockers(lock).filter_map(|mut sorted| sorted.next()).min().copied();
         let answer = match (flags, blocker) {
-            (RangeFlags::Test, Some(blocker)) => RangeAnswer::InTheWay(blocker),
+            (RangeFlags::Test, Some(blocker)) => RangeAnswer::Conflict(blocker),
             (RangeFlags::Test, None) => RangeAnswer::Free,
             (RangeFlags::Try, Some(_)) => RangeAnswer::Refused(Refusal::WouldWait),
-            (RangeFlags::Try, None) => self.yields_to(at).map_or(RangeAnswer::Granted, RangeAnswer::InTheWay),
+            (RangeFlags::Try, None) => self.yields_to(at).map_or(RangeAnswer::Granted, RangeAnswer::Conflict),
             (RangeFlags::Wait, Some(blocker)) => {
                 self.due.extend(self.arrivals_of(blocker.owner, lock.range).into_iter().filter(|other| *other > at));
                 return None;
@@ -221,7 +221,7 @@ impl RangeTable {
         !exclusive.is_empty()
     }
 
-    /// Counts a `RangeGiven` message in the `round` of each request of `owner` that overlaps `range`. Its sender and
+    /// Counts a `RangeRelease` message in the `round` of each request of `owner` that overlaps `range`. Its sender and
     /// its receiver both call this.
     pub(crate) fn count_release(&mut self, owner: RangeOwner, range: ByteRange) {
         for at in self.arrivals_of(owner, range) {

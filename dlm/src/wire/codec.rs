@@ -97,7 +97,7 @@ structures! {
     LockRequest { lock, op, mode, alternate, try_only }
     RangeOwner { node, owner }
     RangeLock { range, owner, exclusive, process }
-    DeadlockProbe { since, node, wish }
+    DeadlockProbe { since, node, range_id }
 }
 
 impl WireField for bool {
@@ -179,7 +179,7 @@ impl WireField for RangeAnswer {
                 reason.write(out);
             }
             Self::Free => 2_u8.write(out),
-            Self::InTheWay(lock) => {
+            Self::Conflict(lock) => {
                 3_u8.write(out);
                 lock.write(out);
             }
@@ -190,7 +190,7 @@ impl WireField for RangeAnswer {
             0 => Self::Granted,
             1 => Self::Refused(WireField::read(reader, field)?),
             2 => Self::Free,
-            3 => Self::InTheWay(WireField::read(reader, field)?),
+            3 => Self::Conflict(WireField::read(reader, field)?),
             other => return Err(reader.field(field, other.into())),
         })
     }
@@ -316,15 +316,15 @@ macro_rules! messages {
 messages! {
     Message:
     1 Marker { epoch }
-    2 Request { name, wish }
-    3 Forward { asker, term, name, wish }
-    4 Bounce { asker, term, name, wish }
+    2 Request { name, range_id }
+    3 Forward { requester, term, name, range_id }
+    4 Bounce { requester, term, name, range_id }
     5 BeMaster { lock, term, name }
     6 Granted { lock, op, mode, value }
     7 Queued { lock, op }
     8 Refused { lock, op, reason }
     9 Blocking { lock, mode }
-    10 Convert { wish }
+    10 Convert { range_id }
     11 Down { lock, op, mode, value }
     12 Unlock { lock, value }
     13 Cancel { lock, op }
@@ -336,20 +336,20 @@ messages! {
     19 Reported {}
     20 Complete {}
     21 HoldsValue { name, value }
-    22 Look { asker, glimpse, name, holders }
-    23 Show { asker, glimpse, lock }
-    24 Seen { glimpse, value }
+    22 Glimpse { requester, glimpse, name, holders }
+    23 GlimpseCallback { requester, glimpse, lock }
+    24 GlimpseReply { glimpse, value }
     25 Offer { name, locks }
     26 Taken { name, taken }
     27 Moved { name, new }
-    28 RangeAsk { name, wish, lock, manner, round, clock }
-    29 RangeAnswered { wish, answer, round, clock }
-    30 RangeGiven { name, owner, range, shared }
-    31 RangeCancel { name, wish }
+    28 RangeRequest { name, range_id, lock, flags, round, clock }
+    29 RangeAnswered { range_id, answer, round, clock }
+    30 RangeRelease { name, owner, range, shared }
+    31 RangeCancel { name, range_id }
     32 HoldsRange { name, lock }
-    33 ProbeWish { probe, name, wish }
+    33 ProbeRequest { probe, name, range_id }
     34 ProbeHolders { probe, name, wanted }
-    35 ProbeAnew { name, wish, clock }
+    35 ProbeAgain { name, range_id, clock }
 }
 
 messages! {

@@ -54,24 +54,24 @@ pub struct DeadlockProbe {
     /// The requester's node.
     pub node: NodeId,
     /// The ID of the request.
-    pub wish: RangeId,
+    pub range_id: RangeId,
 }
 
 /// A message of the base protocol. The *requester* owns a lock, the *master* keeps the resource's queue, and the
 /// *directory node* records the master.
 ///
 /// `op` is the sequence number of a lock's request, `term` the number of a mastership, and `value` the lock value block
-/// (LVB). `asker` is the requester, `wish` the request or the ID of a byte-range request, and `manner` its flags.
+/// (LVB). `requester` is the requester, `range_id` the request or the ID of a byte-range request, and `flags` its flags.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Message {
     /// The messages that follow on this stream were sent in this epoch.
     Marker { epoch: Epoch },
     /// Requester to master, or to the directory node if the master is unknown: requests a new lock.
-    Request { name: ResourceName, wish: LockRequest },
+    Request { name: ResourceName, range_id: LockRequest },
     /// Directory node to master: a forwarded request, with its requester. `term` is that of the recorded mastership.
-    Forward { asker: NodeId, term: u32, name: ResourceName, wish: LockRequest },
+    Forward { requester: NodeId, term: u32, name: ResourceName, range_id: LockRequest },
     /// To the directory node: returns a request that reached a node other than the master.
-    Bounce { asker: NodeId, term: u32, name: ResourceName, wish: LockRequest },
+    Bounce { requester: NodeId, term: u32, name: ResourceName, range_id: LockRequest },
     /// Directory node to requester: the resource has no master, so the requester becomes it.
     BeMaster { lock: LockId, term: u32, name: ResourceName },
     /// Master to requester: the request is granted in `mode`.
@@ -83,7 +83,7 @@ pub enum Message {
     /// Master to holder: a blocking callback. A request for `mode` conflicts with this lock.
     Blocking { lock: LockId, mode: Mode },
     /// Requester to master: requests a conversion to a mode that the held mode does not cover.
-    Convert { wish: LockRequest },
+    Convert { range_id: LockRequest },
     /// Requester to master: the lock has been converted down to `mode`. No reply.
     Down { lock: LockId, op: u32, mode: Mode, value: Option<LockValueBlock> },
     /// Requester to master: the lock has been unlocked. No reply.
@@ -105,11 +105,11 @@ pub enum Message {
     HoldsValue { name: ResourceName, value: Option<LockValueBlock> },
     /// Requester to master, perhaps through the directory node: a glimpse of the LVB or, with `holders`, a query for
     /// the holders.
-    Look { asker: NodeId, glimpse: GlimpseId, name: ResourceName, holders: bool },
+    Glimpse { requester: NodeId, glimpse: GlimpseId, name: ResourceName, holders: bool },
     /// Master to a holder of PW or EX: a glimpse callback. The holder sends its current LVB to the requester.
-    Show { asker: NodeId, glimpse: GlimpseId, lock: LockId },
+    GlimpseCallback { requester: NodeId, glimpse: GlimpseId, lock: LockId },
     /// Any node to the requester: the reply to a glimpse.
-    Seen { glimpse: GlimpseId, value: Option<Arc<[u8]>> },
+    GlimpseReply { glimpse: GlimpseId, value: Option<Arc<[u8]>> },
     /// Master to the sole user of a resource: offers the mastership. `locks` is the master's count of that node's
     /// locks.
     Offer { name: ResourceName, locks: u32 },
@@ -119,21 +119,21 @@ pub enum Message {
     Moved { name: ResourceName, new: NodeId },
     /// Requester to master: a byte-range request. `clock` is the sender's Lamport clock, which is at least that of each
     /// probe that it has seen.
-    RangeAsk { name: ResourceName, wish: RangeId, lock: RangeLock, manner: RangeFlags, round: u64, clock: u64 },
-    /// Master to requester: the reply. `round` is that of the request, plus one for each overlapping `RangeGiven` of
+    RangeRequest { name: ResourceName, range_id: RangeId, lock: RangeLock, flags: RangeFlags, round: u64, clock: u64 },
+    /// Master to requester: the reply. `round` is that of the request, plus one for each overlapping `RangeRelease` of
     /// the same owner that has arrived since.
-    RangeAnswered { wish: RangeId, answer: RangeAnswer, round: u64, clock: u64 },
+    RangeAnswered { range_id: RangeId, answer: RangeAnswer, round: u64, clock: u64 },
     /// Requester to master: an owner has released this range or, if `shared`, downgraded it. No reply.
-    RangeGiven { name: ResourceName, owner: u64, range: ByteRange, shared: bool },
+    RangeRelease { name: ResourceName, owner: u64, range: ByteRange, shared: bool },
     /// Requester to master: cancels a byte-range request.
-    RangeCancel { name: ResourceName, wish: RangeId },
+    RangeCancel { name: ResourceName, range_id: RangeId },
     /// Report to a new master: an owner on the sender holds this range.
     HoldsRange { name: ResourceName, lock: RangeLock },
     /// Requester to master: continues a deadlock probe at this waiting request.
-    ProbeWish { probe: DeadlockProbe, name: ResourceName, wish: RangeId },
+    ProbeRequest { probe: DeadlockProbe, name: ResourceName, range_id: RangeId },
     /// Requester to master: restarts the probe of this request. Its owner was granted another range, which may have
     /// closed a wait-for cycle.
-    ProbeAnew { name: ResourceName, wish: RangeId, clock: u64 },
+    ProbeAgain { name: ResourceName, range_id: RangeId, clock: u64 },
     /// Master to a node whose owners conflict with `wanted`: continues a probe at the requests on which those owners
     /// wait.
     ProbeHolders { probe: DeadlockProbe, name: ResourceName, wanted: RangeLock },

@@ -44,7 +44,7 @@ impl Simulation {
             let kind = u8::try_from(self.rng.below(u64::from(KINDS))).unwrap();
             let mut message = generator.message(&mut self.rng, kind);
             // Peers trust a member's statements about locks that it has requested, so use IDs that it has not.
-            if let Message::Convert { wish: LockRequest { lock, .. } }
+            if let Message::Convert { range_id: LockRequest { lock, .. } }
             | Message::Down { lock, .. }
             | Message::Unlock { lock, .. } = &mut message
             {

@@ -43,9 +43,9 @@ impl Simulation {
     }
 
     /// Schedules the reply to a glimpse callback. The holder may have unlocked by then.
-    pub fn schedule_show(&mut self, id: NodeId, requester: NodeId, glimpse: GlimpseId, lock: LockId) {
+    pub fn schedule_glimpse_callback(&mut self, id: NodeId, requester: NodeId, glimpse: GlimpseId, lock: LockId) {
         let after = self.rng.between(0, 2_000);
-        self.at(after, Event::Show(id, requester, glimpse, lock));
+        self.at(after, Event::GlimpseCallback(id, requester, glimpse, lock));
     }
 
     pub fn show(&mut self, id: NodeId, requester: NodeId, glimpse: GlimpseId, lock: LockId) {
@@ -56,6 +56,6 @@ impl Simulation {
         if let Some(name) = name {
             self.history.shown(name, bytes.clone(), self.now);
         }
-        self.input(id, Input::Show { asker: requester, glimpse, value: name.map(|_| bytes) });
+        self.input(id, Input::GlimpseCallback { requester, glimpse, value: name.map(|_| bytes) });
     }
 }

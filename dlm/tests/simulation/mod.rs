@@ -56,7 +56,7 @@ pub enum Event {
     Retire(NodeId),
     Leave(NodeId),
     SendInvalid(NodeId),
-    Show(NodeId, NodeId, GlimpseId, LockId),
+    GlimpseCallback(NodeId, NodeId, GlimpseId, LockId),
     Close(NodeId, ResourceName, u64),
 }
 
@@ -313,7 +313,7 @@ impl Simulation {
             Event::Leave(node) => self.leave(node),
             Event::SendInvalid(node) => self.send_invalid_messages(node),
             Event::Close(node, name, owner) => self.close(node, name, owner),
-            Event::Show(node, requester, glimpse, lock) => self.show(node, requester, glimpse, lock),
+            Event::GlimpseCallback(node, requester, glimpse, lock) => self.show(node, requester, glimpse, lock),
         }
     }
 
@@ -373,8 +373,10 @@ impl Simulation {
             Output::Blocking { lock, wanted } => self.blocking(id, lock, wanted),
             Output::Glimpsed { glimpse, value } => self.glimpsed(id, glimpse, value.as_deref()),
             Output::Holders { glimpse, holders } => self.check_holders_reply(id, glimpse, &holders),
-            Output::Show { asker: requester, glimpse, lock } => self.schedule_show(id, requester, glimpse, lock),
-            Output::Range { wish: request, answer } => self.range_answered(id, request, answer),
+            Output::GlimpseCallback { requester, glimpse, lock } => {
+                self.schedule_glimpse_callback(id, requester, glimpse, lock)
+            }
+            Output::Range { range_id: request, answer } => self.range_answered(id, request, answer),
             Output::Registered { name } => {
                 self.unpublished.remove(&name);
                 self.names.push(name);

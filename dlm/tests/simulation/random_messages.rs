@@ -107,12 +107,12 @@ impl MessageGenerator<'_> {
             0 => RangeAnswer::Granted,
             1 => RangeAnswer::Refused(*rng.pick(&[Refusal::WouldWait, Refusal::Cancelled, Refusal::Deadlock])),
             2 => RangeAnswer::Free,
-            _ => RangeAnswer::InTheWay(self.range_lock(rng)),
+            _ => RangeAnswer::Conflict(self.range_lock(rng)),
         }
     }
 
     fn probe(&self, rng: &mut Rng) -> DeadlockProbe {
-        DeadlockProbe { since: Self::number(rng), node: self.node(rng), wish: RangeId(self.lock(rng).0) }
+        DeadlockProbe { since: Self::number(rng), node: self.node(rng), range_id: RangeId(self.lock(rng).0) }
     }
 
     /// A message about byte ranges.
@@ -121,22 +121,24 @@ impl MessageGenerator<'_> {
         match kind {
             27 => {
                 let flags = *rng.pick(&[RangeFlags::Test, RangeFlags::Try, RangeFlags::Wait]);
-                Message::RangeAsk {
+                Message::RangeRequest {
                     name,
-                    wish: request,
+                    range_id: request,
                     lock: self.range_lock(rng),
-                    manner: flags,
+                    flags,
                     round: Self::number(rng),
                     clock,
                 }
             }
-            28 => Message::RangeAnswered { wish: request, answer: self.answer(rng), round: Self::number(rng), clock },
-            29 => Message::RangeGiven { name, owner: request.0, range: Self::range(rng), shared: rng.chance(50) },
-            30 => Message::RangeCancel { name, wish: request },
+            28 => {
+                Message::RangeAnswered { range_id: request, answer: self.answer(rng), round: Self::number(rng), clock }
+            }
+            29 => Message::RangeRelease { name, owner: request.0, range: Self::range(rng), shared: rng.chance(50) },
+            30 => Message::RangeCancel { name, range_id: request },
             31 => Message::HoldsRange { name, lock: self.range_lock(rng) },
-            32 => Message::ProbeWish { probe: self.probe(rng), name, wish: request },
+            32 => Message::ProbeRequest { probe: self.probe(rng), name, range_id: request },
             33 => Message::ProbeHolders { probe: self.probe(rng), name, wanted: self.range_lock(rng) },
-            _ => Message::ProbeAnew { name, wish: request, clock },
+            _ => Message::ProbeAgain { name, range_id: request, clock },
         }
     }
 
@@ -145,15 +147,15 @@ impl MessageGenerator<'_> {
         let (name, lock, op, mode) = (self.name(rng), self.lock(rng), Self::op(rng), *rng.pick(&Mode::ALL));
         match kind {
             0 => Message::Marker { epoch: Epoch(Self::number(rng)) },
-            1 => Message::Request { name, wish: self.request(rng) },
-            2 => Message::Forward { asker: self.node(rng), term: op, name, wish: self.request(rng) },
-            3 => Message::Bounce { asker: self.node(rng), term: op, name, wish: self.request(rng) },
+            1 => Message::Request { name, range_id: self.request(rng) },
+            2 => Message::Forward { requester: self.node(rng), term: op, name, range_id: self.request(rng) },
+            3 => Message::Bounce { requester: self.node(rng), term: op, name, range_id: self.request(rng) },
             4 => Message::BeMaster { lock, term: op, name },
             5 => Message::Granted { lock, op, mode, value: Self::value(rng) },
             6 => Message::Queued { lock, op },
             7 => Message::Refused { lock, op, reason: Refusal::Deadlock },
             8 => Message::Blocking { lock, mode },
-            9 => Message::Convert { wish: self.request(rng) },
+            9 => Message::Convert { range_id: self.request(rng) },
             10 => Message::Down { lock, op, mode, value: Self::value(rng) },
             11 => Message::Unlock { lock, value: Self::value(rng) },
             12 => Message::Cancel { lock, op },
@@ -164,17 +166,19 @@ impl MessageGenerator<'_> {
             17 => Message::HoldsLock { name, lock, op, mode, value: Self::value(rng) },
             18 => Message::HoldsValue { name, value: Self::value(rng) },
             19 => Message::Reported,
-            20 => Message::Look {
-                asker: self.node(rng),
+            20 => Message::Glimpse {
+                requester: self.node(rng),
                 glimpse: GlimpseId(lock.0),
                 name,
                 holders: lock.0.is_multiple_of(2),
             },
-            21 => Message::Show { asker: self.node(rng), glimpse: GlimpseId(lock.0), lock },
+            21 => Message::GlimpseCallback { requester: self.node(rng), glimpse: GlimpseId(lock.0), lock },
             23 => Message::Offer { name, locks: op },
             24 => Message::Taken { name, taken: rng.chance(50) },
             25 => Message::Moved { name, new: self.node(rng) },
-            22 => Message::Seen { glimpse: GlimpseId(lock.0), value: Self::value(rng).map(|value| value.bytes) },
+            22 => {
+                Message::GlimpseReply { glimpse: GlimpseId(lock.0), value: Self::value(rng).map(|value| value.bytes) }
+            }
             26 => Message::Complete,
             _ => self.range_message(rng, kind),
         }

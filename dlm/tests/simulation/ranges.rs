@@ -67,7 +67,7 @@ impl Simulation {
             }
             self.interrupted = true;
             match self.rng.below(3) {
-                0 => return self.range_input(id, RangeInput::Cancel { wish: request }),
+                0 => return self.range_input(id, RangeInput::Cancel { range_id: request }),
                 // Another thread of the process closes the file, or makes a further call.
                 1 => return self.unlock_range(id, name, owner, ByteRange::WHOLE),
                 _ => (),
@@ -101,7 +101,7 @@ impl Simulation {
         node.user
             .locks
             .insert(lock, UserLock { name, held: None, wanted: Some(mode), blocked_mode: None, cancelled: false });
-        self.input(id, Input::Request { lock, name, mode, manner: RequestFlags::default() });
+        self.input(id, Input::Request { lock, name, mode, flags: RequestFlags::default() });
     }
 
     fn some_range(&mut self) -> ByteRange {
@@ -126,7 +126,7 @@ impl Simulation {
         node.user.owners.request_next += 1;
         let request = RangeId(node.user.owners.request_next);
         node.user.owners.requests.insert(request, (WaitingRange { name, owner, range, exclusive }, flags));
-        self.range_input(id, RangeInput::Lock { wish: request, name, owner, process, range, exclusive, manner: flags });
+        self.range_input(id, RangeInput::Lock { range_id: request, name, owner, process, range, exclusive, flags });
     }
 
     fn unlock_range(&mut self, id: NodeId, name: ResourceName, owner: u64, range: ByteRange) {
@@ -170,7 +170,7 @@ impl Simulation {
             RangeAnswer::Refused(Refusal::WouldWait) => flags == RangeFlags::Try,
             RangeAnswer::Refused(Refusal::Deadlock) => flags == RangeFlags::Wait && owner != DESCRIPTION,
             RangeAnswer::Refused(Refusal::Cancelled) => self.interrupted,
-            RangeAnswer::Free | RangeAnswer::InTheWay(_) => flags == RangeFlags::Test,
+            RangeAnswer::Free | RangeAnswer::Conflict(_) => flags == RangeFlags::Test,
         };
         if answer == RangeAnswer::Granted {
             let bytes = node.user.owners.held.entry((name, owner)).or_default();

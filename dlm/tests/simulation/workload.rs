@@ -123,7 +123,7 @@ impl Simulation {
         node.user
             .locks
             .insert(lock, UserLock { name, held: None, wanted: Some(mode), blocked_mode: None, cancelled: false });
-        self.input(id, Input::Request { lock, name, mode, manner: flags });
+        self.input(id, Input::Request { lock, name, mode, flags });
     }
 
     fn create(&mut self, id: NodeId) {
@@ -190,7 +190,7 @@ impl Simulation {
             }
             None
         };
-        self.input(id, Input::Convert { lock, mode, manner: flags, value });
+        self.input(id, Input::Convert { lock, mode, flags, value });
     }
 
     pub fn unlock(&mut self, id: NodeId, lock: LockId) {

@@ -26,7 +26,7 @@ impl LockService for GrantingCluster {
     fn ask_by(&self, _: Arc<DemoteQueue>) {}
 
     fn acquire(&self, _: Name, _: Mode, _: bool) -> AcquireFuture<'_> {
-        Box::pin(std::future::ready(Ok(Grant::Anew)))
+        Box::pin(std::future::ready(Ok(Grant::Acquired)))
     }
 
     fn release(&self, _: Name, _: Mode) {}

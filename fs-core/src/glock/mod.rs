@@ -430,7 +430,7 @@ impl Glocks {
         state.is_conversion_refused &= mode != Mode::Exclusive;
         state.granted = mode;
         state.changes = 0;
-        if outcome == Grant::Anew {
+        if outcome == Grant::Acquired {
             state.grant_seq = self.grant_counter.next();
             if let Some((inbox, payload)) = self.inbox.as_ref().zip(payload) {
                 inbox.receive(glock.name, state.grant_seq, &payload);

@@ -213,7 +213,7 @@ mod tests {
         fn acquire(&self, _: Name, _: Mode, _: bool) -> AcquireFuture<'_> {
             Box::pin(async {
                 tokio::task::yield_now().await;
-                Ok(Grant::Anew)
+                Ok(Grant::Acquired)
             })
         }
 

@@ -57,9 +57,9 @@ impl std::fmt::Display for Mode {
 pub enum Grant {
     /// Newly acquired. Peers may have changed the protected data, so all blocks cached under an earlier grant are
     /// stale.
-    Anew,
+    Acquired,
     /// Converted from another mode. No peer has held the lock exclusively in between, so cached blocks stay valid.
-    Still,
+    Converted,
     /// Not granted; the node keeps its previous mode. Either a try-lock conflicts with a peer, or a peer is converting
     /// the same lock upward (conversion deadlock), and one of the two nodes must unlock first.
     Refused,
@@ -518,7 +518,7 @@ impl LockService for LocalLocks {
     fn ask_by(&self, _: Arc<DemoteQueue>) {}
 
     fn acquire(&self, _: Name, _: Mode, _: bool) -> AcquireFuture<'_> {
-        Box::pin(std::future::ready(Ok(Grant::Still)))
+        Box::pin(std::future::ready(Ok(Grant::Converted)))
     }
 
     fn release(&self, _: Name, _: Mode) {}

@@ -43,8 +43,8 @@ impl LockService for Locks {
             name.kind == Kind::Journal && *self.cluster.lock().journals.entry(name).or_insert(self.me) != self.me;
         let grant = match is_refused {
             true => Grant::Refused,
-            false if self.held.lock().insert(name) => Grant::Anew,
-            false => Grant::Still,
+            false if self.held.lock().insert(name) => Grant::Acquired,
+            false => Grant::Converted,
         };
         Box::pin(std::future::ready(Ok(grant)))
     }

@@ -88,7 +88,7 @@ impl LockService for Peers {
                 return Err(fs_core::error::FsError::Interrupted);
             }
             let before = self.held.lock().insert(name, mode);
-            Ok(if before.is_some() { Grant::Still } else { Grant::Anew })
+            Ok(if before.is_some() { Grant::Converted } else { Grant::Acquired })
         })
     }
 

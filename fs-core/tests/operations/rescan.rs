@@ -37,7 +37,7 @@ impl LockService for CountingLocks {
     fn acquire(&self, name: Name, _: Mode, _: bool) -> AcquireFuture<'_> {
         self.requests.fetch_add(u64::from(name.kind == Kind::Inode), Ordering::Relaxed);
         let is_new = self.held.lock().insert(name);
-        Box::pin(std::future::ready(Ok(if is_new { Grant::Anew } else { Grant::Still })))
+        Box::pin(std::future::ready(Ok(if is_new { Grant::Acquired } else { Grant::Converted })))
     }
 
     fn release(&self, name: Name, keep: Mode) {

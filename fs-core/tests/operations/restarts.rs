@@ -141,7 +141,7 @@ impl LockService for ConvertingPeer {
 
     fn acquire(&self, _: Name, _: Mode, _: bool) -> AcquireFuture<'_> {
         let is_conversion = self.is_held.swap(true, Ordering::SeqCst);
-        Box::pin(std::future::ready(Ok(if is_conversion { Grant::Refused } else { Grant::Anew })))
+        Box::pin(std::future::ready(Ok(if is_conversion { Grant::Refused } else { Grant::Acquired })))
     }
 
     fn release(&self, _: Name, keep: Mode) {

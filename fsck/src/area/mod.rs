@@ -151,9 +151,13 @@ fn is_reusable(epoch: &Epoch, slot: &Slot) -> bool {
     let last = epoch.generation(slot.number);
     let is_vacant = epoch.vacant.contains(slot.number);
     last != Generation(u32::MAX)
-        && match &slot.beat.record {
-            Ok(beat) if beat.generation >= last && matches!(beat.state, State::Clean | State::Drained) => true,
-            Ok(beat) => beat.generation <= last && is_vacant,
+        && match &slot.heartbeat.record {
+            Ok(heartbeat)
+                if heartbeat.generation >= last && matches!(heartbeat.state, State::Clean | State::Drained) =>
+            {
+                true
+            }
+            Ok(heartbeat) => heartbeat.generation <= last && is_vacant,
             Err(flaw) => is_vacant || (*flaw == Flaw::Empty && last == Generation(0)),
         }
 }

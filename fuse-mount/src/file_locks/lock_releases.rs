@@ -83,7 +83,7 @@ impl Releases {
     /// Replies to a peer's [`Releases::finish_on_peer`].
     pub(super) fn reply(&self, requester: dlm::NodeId, glimpse: GlimpseId) {
         // An error means that this node is no longer a member, and has no locks.
-        self.member.lock(Input::Show { asker: requester, glimpse, value: Some(FINISHED.to_vec()) }).ok();
+        self.member.lock(Input::GlimpseCallback { requester, glimpse, value: Some(FINISHED.to_vec()) }).ok();
     }
 
     /// Makes a peer finish its releases and release its cached locks. Returns whether it has confirmed that.

@@ -175,7 +175,7 @@ impl FileLocks {
     /// Handles an event of the lock manager. Returns true if no other part of the node needs to see it.
     pub fn on_event(self: &Arc<Self>, event: &Output) -> bool {
         match *event {
-            Output::Show { asker: requester, glimpse, lock }
+            Output::GlimpseCallback { requester, glimpse, lock }
                 if self.beacons.lock().values().any(|it| it.get() == Some(&lock)) =>
             {
                 let this = Arc::clone(self);
@@ -359,7 +359,7 @@ impl FileLocks {
         let answer = limits.enforce(self.test_after_releases(file, &entry, lock)).await?;
         limits.enforce(self.wait_for_lease()).await?;
         match answer {
-            RangeAnswer::InTheWay(conflict) => Ok(Some(AdvisoryLock {
+            RangeAnswer::Conflict(conflict) => Ok(Some(AdvisoryLock {
                 owner: conflict.owner.owner,
                 start: conflict.range.first(),
                 end: conflict.range.last(),

@@ -173,7 +173,7 @@ impl FileLocks {
                 self.replies.lock().flocks.entry(lock).and_modify(|(_, is_contended)| *is_contended = false);
                 let mode = Mode::ProtectedRead;
                 let flags = RequestFlags::default();
-                self.member.lock(Input::Convert { lock, mode, manner: flags, value: None }).ok();
+                self.member.lock(Input::Convert { lock, mode, flags, value: None }).ok();
             }
             _ => return false,
         }

@@ -227,19 +227,19 @@ impl FileLocks {
             match answer {
                 RangeAnswer::Granted => return Ok(()),
                 // No holder conflicts, but a writer is waiting.
-                RangeAnswer::InTheWay(_) if yields => {
+                RangeAnswer::Conflict(_) if yields => {
                     self.clock.sleep(limits.yield_time()).await;
                     yields = false;
                 }
                 RangeAnswer::Refused(Refusal::Cancelled) if yields => yields = false,
                 RangeAnswer::Refused(Refusal::WouldWait) if !has_finished_releases => {
-                    if matches!(self.test_after_releases(file, entry, lock).await?, RangeAnswer::InTheWay(_)) {
+                    if matches!(self.test_after_releases(file, entry, lock).await?, RangeAnswer::Conflict(_)) {
                         return Err(Errno::AGAIN);
                     }
                     has_finished_releases = true;
                 }
                 RangeAnswer::Refused(reason) => return Err(refusal_errno(reason)),
-                RangeAnswer::InTheWay(_) | RangeAnswer::Free => return Err(Errno::IO),
+                RangeAnswer::Conflict(_) | RangeAnswer::Free => return Err(Errno::IO),
             }
         }
     }
@@ -292,7 +292,7 @@ impl FileLocks {
         let mut finished = Vec::new();
         loop {
             match self.request_without_waiting(file, lock, RangeFlags::Test, false).await? {
-                RangeAnswer::InTheWay(conflict)
+                RangeAnswer::Conflict(conflict)
                     if !finished.contains(&conflict.owner.node) && finished.len() < HOLDERS_MAX =>
                 {
                     self.finish_releases(conflict.owner.node, file).await;

@@ -92,7 +92,7 @@ impl RangeRequest<'_> {
 
     /// Cancels the request. The reply comes at once, and may be a grant.
     pub(super) fn cancel(&self) {
-        self.locks.member.lock(Input::Range(RangeInput::Cancel { wish: self.request_id })).ok();
+        self.locks.member.lock(Input::Range(RangeInput::Cancel { range_id: self.request_id })).ok();
     }
 }
 
@@ -112,7 +112,7 @@ impl FileLocks {
                 self.replies.lock().flocks.remove(lock);
                 (lock, Err(*reason))
             }
-            Output::Range { wish: request_id, answer } => {
+            Output::Range { range_id: request_id, answer } => {
                 let waiting = self.replies.lock().ranges.remove(request_id);
                 if let Some(waiting) = waiting {
                     _ = waiting.send(*answer);
@@ -142,7 +142,7 @@ impl FileLocks {
                 self.replies.lock().flocks.insert(lock, (FuseNodeId(name.number), false));
             }
             id = Some(lock);
-            Input::Request { lock, name, mode, manner: flags }
+            Input::Request { lock, name, mode, flags }
         });
         let lock = id.ok_or(Errno::IO)?;
         if sent.is_err() {
@@ -202,13 +202,13 @@ impl FileLocks {
         let request_id = RangeId::with_flag(*last, yields);
         self.replies.lock().ranges.insert(request_id, sender);
         let input = RangeInput::Lock {
-            wish: request_id,
+            range_id: request_id,
             name,
             owner: lock.owner,
             process: lock.pid,
             range,
             exclusive,
-            manner: flags,
+            flags,
         };
         if self.member.lock(Input::Range(input)).is_err() {
             self.replies.lock().ranges.remove(&request_id);

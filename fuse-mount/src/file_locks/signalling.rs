@@ -116,7 +116,7 @@ impl SignallingLocks {
             Output::Granted { lock, .. }
             | Output::Refused { lock, .. }
             | Output::Blocking { lock, .. }
-            | Output::Show { lock, .. } => *lock,
+            | Output::GlimpseCallback { lock, .. } => *lock,
             _ => return false,
         };
         let mut guard = self.locks.lock();
@@ -124,7 +124,7 @@ impl SignallingLocks {
         let Some(entry) = locks.get_mut(&lock) else { return false };
         match *event {
             Output::Blocking { .. } => _ = entry.events.send(SignallingEvent::Blocking),
-            Output::Show { asker: requester, glimpse, .. } => {
+            Output::GlimpseCallback { requester, glimpse, .. } => {
                 _ = entry.events.send(SignallingEvent::Glimpsed(Glimpse { requester, id: glimpse }))
             }
             Output::Granted { .. } if entry.events.send(SignallingEvent::Granted).is_ok() => entry.is_granted = true,
@@ -159,7 +159,7 @@ impl SignallingLocks {
                 .as_mut()
                 .map(|locks| locks.insert(lock, SignallingEntry { events: sender, is_granted: false }));
             id = Some(lock);
-            Input::Request { lock, name, mode, manner: RequestFlags { try_only, alternate: None } }
+            Input::Request { lock, name, mode, flags: RequestFlags { try_only, alternate: None } }
         });
         let mut guard = SignallingGuard { owner: self, lock: id?, events };
         requested.ok()?;
@@ -178,6 +178,6 @@ impl SignallingLocks {
     }
 
     pub(super) fn reply_to_glimpse(&self, glimpse: Glimpse, value: Option<Vec<u8>>) {
-        self.member.lock(Input::Show { asker: glimpse.requester, glimpse: glimpse.id, value }).ok();
+        self.member.lock(Input::GlimpseCallback { requester: glimpse.requester, glimpse: glimpse.id, value }).ok();
     }
 }

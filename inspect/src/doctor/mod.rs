@@ -150,7 +150,7 @@ async fn examine_cluster(
         let detail = "A rotation of the cluster key is incomplete, so the old key is still accepted.";
         findings.push(Finding::warning("network", detail, format!("Run: lunfs key rotate {}", text(path))));
     }
-    findings.extend(storage::check(path, nodes.iter().any(|node| node.is_live() && node.descriptor.is_sole)));
+    findings.extend(storage::check(path, nodes.iter().any(|node| node.is_live() && node.descriptor.is_single_node)));
     Ok(findings)
 }
 

@@ -60,7 +60,7 @@ fn from_here(Probed { node, results }: &Probed<'_>) -> Option<Finding> {
     if !node.is_live() {
         return None;
     }
-    if node.descriptor.is_sole {
+    if node.descriptor.is_single_node {
         return Some(Finding::skipped("network", format!("Node {name} is in single-node mode.")));
     }
     // Only the UDP reply identifies the node. An address such as a container bridge can lead to another host.
@@ -103,7 +103,7 @@ async fn links(area: &Area, survey: &Survey, nodes: &[Node]) -> anyhow::Result<V
 /// The pairs of sender and receiver whose datagrams do not arrive.
 fn broken_links(survey: &Survey, live: &[&Node]) -> BTreeSet<(NodeId, NodeId)> {
     let heartbeat = |id: NodeId| -> Option<&Heartbeat> {
-        let heartbeat = survey.slots.get(usize::from(id.slot.0))?.beat.record.as_ref().ok()?;
+        let heartbeat = survey.slots.get(usize::from(id.slot.0))?.heartbeat.record.as_ref().ok()?;
         (heartbeat.nonce == id.nonce && heartbeat.state == State::Member && survey.epoch()?.has(id))
             .then_some(heartbeat)
     };
@@ -111,7 +111,7 @@ fn broken_links(survey: &Survey, live: &[&Node]) -> BTreeSet<(NodeId, NodeId)> {
     let is_broken = |&(from, to): &(NodeId, NodeId)| {
         from != to
             && heartbeat(from).is_some()
-            && heartbeat(to).is_some_and(|heartbeat| !heartbeat.hears.contains(from.slot))
+            && heartbeat(to).is_some_and(|heartbeat| !heartbeat.reachable.contains(from.slot))
     };
     pairs.filter(is_broken).collect()
 }

@@ -187,7 +187,7 @@ impl DiskStatus {
     pub fn writer(&self, head: &LogHeader) -> Option<&Node> {
         let is_writer = |node: &&Node| {
             head.writer == Writer { slot: node.id.slot.0.into(), generation: node.id.generation.0 }
-                || (head.writer == Writer::SINGLE_NODE && node.descriptor.is_sole && !head.is_clean())
+                || (head.writer == Writer::SINGLE_NODE && node.descriptor.is_single_node && !head.is_clean())
         };
         self.nodes.iter().find(is_writer)
     }

@@ -100,7 +100,7 @@ pub fn assess(place: &str, device: &Path, replies: &Replies) -> (Vec<Problem>, S
         health => std::cmp::Reverse((health, false)),
     });
     let healthy = match report {
-        Ok(Some(nodes)) if !nodes.is_sole => {
+        Ok(Some(nodes)) if !nodes.is_single_node => {
             let count = nodes.nodes.len();
             format!("{count} node{}{}", if count == 1 { "" } else { "s" }, roster::remark(roster))
         }
@@ -193,10 +193,10 @@ pub fn waiting(reason: &str) -> Problem {
 pub const fn state_words(state: NodeState) -> (&'static str, &'static str) {
     match state {
         NodeState::Member => ("member", "member"),
-        NodeState::Frozen => ("frozen", "suspended"),
+        NodeState::Suspended => ("frozen", "suspended"),
         NodeState::Leaving => ("leaving", "leaving"),
         NodeState::Evicted => ("evicted", "evicted"),
-        NodeState::Doubtful => ("in doubt", "unfenced"),
+        NodeState::Unfenced => ("in doubt", "unfenced"),
         NodeState::Recovering => ("recovering", "recovering"),
     }
 }
@@ -231,7 +231,7 @@ fn node_problem(node: &NodeStatus, nodes: &Nodes, place: &str) -> Option<Problem
     let is_unique = nodes.nodes.iter().filter(|other| other.name == node.name).count() == 1;
     let name = escape(if is_unique && !node.name.is_empty() { &node.name } else { &node.id }.as_bytes());
     let (health, state, detail) = match node.state {
-        NodeState::Doubtful => (
+        NodeState::Unfenced => (
             Health::Blocked,
             "failed and cannot be fenced",
             format!(
@@ -249,13 +249,13 @@ fn node_problem(node: &NodeStatus, nodes: &Nodes, place: &str) -> Option<Problem
             "is being recovered",
             format!("Node {name} is fenced. Requests for its locks wait until its journal is replayed."),
         ),
-        NodeState::Frozen if !node.is_asked => (
+        NodeState::Suspended if !node.is_asked => (
             Health::Degraded,
             "is suspended",
             format!("Node {name} cannot renew its lease. Check the disk and its paths on that node (dmesg)."),
         ),
         // A node writes five heartbeats per lease, so this one has missed at least one.
-        NodeState::Member if !node.is_heard && node.silent_ms > u64::from(nodes.lease_ms) * 3 / 10 => (
+        NodeState::Member if !node.is_reachable && node.silent_ms > u64::from(nodes.lease_ms) * 3 / 10 => (
             Health::Degraded,
             "is not responding",
             format!(
@@ -263,7 +263,7 @@ fn node_problem(node: &NodeStatus, nodes: &Nodes, place: &str) -> Option<Problem
                  off. Requests for its locks wait. It is evicted unless it resumes within dead_after."
             ),
         ),
-        NodeState::Member if !node.is_heard => (
+        NodeState::Member if !node.is_reachable => (
             Health::Degraded,
             "is unreachable",
             format!(
@@ -271,7 +271,7 @@ fn node_problem(node: &NodeStatus, nodes: &Nodes, place: &str) -> Option<Problem
                  switches, and allow TCP and UDP between the nodes on the listed addresses and ports."
             ),
         ),
-        NodeState::Member | NodeState::Frozen | NodeState::Leaving => return None,
+        NodeState::Member | NodeState::Suspended | NodeState::Leaving => return None,
     };
     Some(Problem { health, summary: format!("node {name} {state}"), detail })
 }

@@ -62,7 +62,7 @@ fn node(node: &NodeStatus) -> Node {
         id: node.id.clone(),
         state: state_words(node.state).1,
         local: node.is_asked,
-        reachable: node.is_heard,
+        reachable: node.is_reachable,
         heartbeat_age_ms: node.silent_ms,
         addresses: node.addresses.iter().map(ToString::to_string).collect(),
     }

@@ -76,7 +76,7 @@ fn writer(path: &str, block_index: u64, keep_writing: &Arc<AtomicBool>) -> Write
 fn target(nonce: u64) -> Target {
     Target {
         node: NodeId { slot: SlotNo(1), generation: Generation(1), nonce: Nonce(nonce) },
-        person: NodeDescriptor::default(),
+        descriptor: NodeDescriptor::default(),
     }
 }
 

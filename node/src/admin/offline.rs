@@ -24,7 +24,7 @@ use crate::runtime::ClusterNode;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Access {
     /// Read-only, except that journals are replayed.
-    Look,
+    Read,
     /// Read-write.
     Change,
 }
@@ -50,7 +50,7 @@ impl Offline {
         let (claim, device) = claim(path, access)?;
         let size_bytes = device.geometry().size_bytes;
         let runtime = runtime()?;
-        let mut options = MountOptions { read_only: access == Access::Look, quota, ..Default::default() };
+        let mut options = MountOptions { read_only: access == Access::Read, quota, ..Default::default() };
         let membership = runtime.block_on(keep_out(&device, &Identity::at(path), &mut options, None))?;
         let device = membership.as_ref().map_or(device, ClusterNode::device);
         let mounting = match &membership {
@@ -142,14 +142,14 @@ impl Drop for ExclusiveDevice {
     }
 }
 
-/// Claims and opens a device for raw access, without mounting it. A read-only device suffices for `Access::Look`.
+/// Claims and opens a device for raw access, without mounting it. A read-only device suffices for `Access::Read`.
 ///
 /// # Errors
 /// The volume is mounted on some machine, or the device cannot be opened.
 pub fn open_raw(path: &Path, access: Access) -> Result<(ExclusiveDevice, Arc<dyn BlockDevice>), MountError> {
     let (claim, device) = claim(path, access)?;
     let runtime = runtime()?;
-    let mut options = MountOptions { read_only: access == Access::Look, ..Default::default() };
+    let mut options = MountOptions { read_only: access == Access::Read, ..Default::default() };
     let membership = runtime.block_on(keep_out(&device, &Identity::at(path), &mut options, None))?;
     let device = membership.as_ref().map_or(device, ClusterNode::device);
     Ok((ExclusiveDevice { runtime, membership, _claim: claim }, device))
@@ -190,16 +190,16 @@ impl Drop for Exclusion {
 pub(crate) fn claim(path: &Path, access: Access) -> Result<(Claim, Arc<dyn BlockDevice>), MountError> {
     let open = |read_only| block::open(path, OpenOptions { read_only, io_uring: false });
     match Claim::take(path, Sharing::Exclusive) {
-        Ok(claim) => match open(access == Access::Look && block::vhdx::is_vhdx(path)) {
+        Ok(claim) => match open(access == Access::Read && block::vhdx::is_vhdx(path)) {
             // The claim has succeeded because Linux lets most read-only block devices be opened for writing.
             // `block::open` checks the read-only flag itself.
-            Err(refused) if access == Access::Look && refused.is_read_only_medium() => Ok((claim, open(true)?)),
+            Err(refused) if access == Access::Read && refused.is_read_only_medium() => Ok((claim, open(true)?)),
             opened => Ok((claim, opened?)),
         },
         Err(error @ ClaimError::InUse { .. }) => Err(error.into()),
         Err(error) => match open(false) {
             // An exclusive claim must open the device for writing, which this one refuses. A shared claim need not.
-            Err(refused) if access == Access::Look && refused.is_read_only_medium() => {
+            Err(refused) if access == Access::Read && refused.is_read_only_medium() => {
                 Ok((Claim::take(path, Sharing::Shared)?, open(true)?))
             }
             // The error from opening describes a bad path better than that of the claim.

@@ -104,7 +104,8 @@ mod tests {
 
     #[test]
     fn datagram_is_accepted_once_and_only_with_the_key() {
-        let datagram = MembershipDatagram { from: Nonce(1), to: Nonce(u64::MAX), number: 5, message: Message::Look };
+        let datagram =
+            MembershipDatagram { from: Nonce(1), to: Nonce(u64::MAX), number: 5, message: Message::ReadArea };
         let bytes = datagram.encode(&KEY);
         assert_eq!(bytes.len(), DATAGRAM_BYTES);
         assert_eq!(MembershipDatagram::decode(&KEY, &bytes), Some(datagram));

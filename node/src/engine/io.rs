@@ -38,7 +38,7 @@ pub enum Input {
 #[derive(Debug, Clone, PartialEq)]
 pub enum Output {
     /// A request of the membership engine for the disk, the clock or the network, or one of its events. After
-    /// `Expelled` (evicted) and `Left`, all locks are void.
+    /// `Evicted` (evicted) and `Left`, all locks are void.
     Membership(membership::Output),
     /// An event of the lock manager for its local users, such as a grant or a blocking callback.
     Locks(dlm::Output),
@@ -74,7 +74,7 @@ pub enum Output {
     /// exclusion of fenced nodes. The driver itself tries to restore them.
     ReservationLost,
     /// A peer has violated the protocol. The driver should log the peer and disconnect it.
-    Nonsense {
+    ProtocolViolation {
         /// The sender of the invalid message.
         peer: NodeId,
         /// The violation.

@@ -273,7 +273,7 @@ impl Node {
                     self.enter_epoch(&epoch);
                 }
                 membership::Output::EpochChanged { epoch } => self.enter_epoch(&epoch),
-                membership::Output::Expelled { .. } | membership::Output::Left { .. } => {
+                membership::Output::Evicted { .. } | membership::Output::Left { .. } => {
                     self.process_lock_outputs();
                     self.suspended = self
                         .incarnation
@@ -300,7 +300,9 @@ impl Node {
                 dlm::Output::Send { to, frame: lock_frame } => {
                     Output::Send { to, bytes: frame::encode_locks(lock_frame) }
                 }
-                dlm::Output::Fault { peer, fault } => Output::Nonsense { peer, what: InvalidMessage::Locks(fault) },
+                dlm::Output::Fault { peer, fault } => {
+                    Output::ProtocolViolation { peer, what: InvalidMessage::Locks(fault) }
+                }
                 other => Output::Locks(other),
             });
         }
@@ -343,7 +345,7 @@ impl Node {
         if leaves && is_done && !incarnation.has_reported_transfer {
             incarnation.has_reported_transfer = true;
             let epoch = incarnation.epoch.number;
-            self.membership.handle(membership::Input::HandedOver { epoch }, now);
+            self.membership.handle(membership::Input::LocksTransferred { epoch }, now);
             self.process_membership_outputs();
         }
     }
@@ -370,9 +372,9 @@ impl Node {
             Ok(Frame::Journal(part)) => match incarnation.peer_scans.receive(from, part) {
                 Ok(Some(input)) => notify_lockspace(&mut incarnation.locks, input),
                 Ok(None) => {}
-                Err(violation) => self.out.push_back(Output::Nonsense { peer: from, what: violation }),
+                Err(violation) => self.out.push_back(Output::ProtocolViolation { peer: from, what: violation }),
             },
-            Err(violation) => self.out.push_back(Output::Nonsense { peer: from, what: violation }),
+            Err(violation) => self.out.push_back(Output::ProtocolViolation { peer: from, what: violation }),
         }
     }
 

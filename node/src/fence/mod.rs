@@ -22,7 +22,7 @@ pub struct Target {
     /// The victim.
     pub node: NodeId,
     /// The node descriptor that the victim published.
-    pub person: NodeDescriptor,
+    pub descriptor: NodeDescriptor,
 }
 
 /// Why a fencing method failed or cannot be used.
@@ -38,7 +38,7 @@ pub enum FenceError {
     },
     /// The method was tried, but its effect could not be confirmed.
     #[error("{method}: {reason}")]
-    NotProven {
+    NotConfirmed {
         /// The name of the method.
         method: &'static str,
         /// The state that was observed instead.

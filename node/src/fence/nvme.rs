@@ -145,7 +145,7 @@ impl<C: Carrier> Nvme<C> {
         let is_extended = status_of(&extended) != Some(HOST_ID_FORMAT);
         if is_extended { extended } else { read(false) }?;
         let reason = "the reservation report is truncated".to_owned();
-        parse_report(&response, is_extended).ok_or(FenceError::NotProven { method: NAME, reason })
+        parse_report(&response, is_extended).ok_or(FenceError::NotConfirmed { method: NAME, reason })
     }
 
     fn set_key(&mut self, key: u64, persistence: u32) -> Result<(), FenceError> {

@@ -449,7 +449,11 @@ impl<R: Reservations> ReservationFence<R> {
             }
             result = result.and(path.unregister(key));
         }
-        if self.keys()?.contains(&key) { result.and(Err(not_proven("this node is still registered"))) } else { Ok(()) }
+        if self.keys()?.contains(&key) {
+            result.and(Err(not_confirmed("this node is still registered")))
+        } else {
+            Ok(())
+        }
     }
 
     /// Whether this node is still registered and the disk is still reserved. A disk that has lost its reservation
@@ -488,7 +492,9 @@ impl<R: Reservations> ReservationFence<R> {
                 }
             }
         } else if !self.verified_keys.contains(&victim) && !mutant!(UnverifiedKeyCounts) {
-            return Err(not_proven("the victim's key was already missing, so it may write with another registration"));
+            return Err(not_confirmed(
+                "the victim's key was already missing, so it may write with another registration",
+            ));
         }
         self.confirm(victim)?;
         Ok(if is_aborted || mutant!(AcceptedWritesNotAwaited) { Preempted::Aborted } else { Preempted::Draining })
@@ -501,10 +507,10 @@ impl<R: Reservations> ReservationFence<R> {
     pub fn confirm(&mut self, victim: u64) -> Result<(), FenceError> {
         let keys = self.keys()?;
         if keys.contains(&victim) {
-            return Err(not_proven("the victim is still registered"));
+            return Err(not_confirmed("the victim is still registered"));
         }
         if (!keys.contains(&self.key) || !self.is_reserved()?) && !mutant!(LostReservationCounts) {
-            return Err(not_proven("this node's registration or the reservation was lost"));
+            return Err(not_confirmed("this node's registration or the reservation was lost"));
         }
         if mutant!(LostReservationCounts) { Ok(()) } else { self.verify_other_paths(Some(victim)) }
     }
@@ -548,8 +554,8 @@ fn unusable(reason: &str) -> FenceError {
     FenceError::Unusable { method: NAME, reason: reason.to_owned() }
 }
 
-fn not_proven(reason: &str) -> FenceError {
-    FenceError::NotProven { method: NAME, reason: reason.to_owned() }
+fn not_confirmed(reason: &str) -> FenceError {
+    FenceError::NotConfirmed { method: NAME, reason: reason.to_owned() }
 }
 
 /// Whether the path lists `key`; `None` if it does not work.

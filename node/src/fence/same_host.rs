@@ -155,7 +155,7 @@ impl FenceMethod for SameHostFence {
     }
 
     fn fence(&mut self, target: &Target) -> Result<(), FenceError> {
-        let host = &target.person.host;
+        let host = &target.descriptor.host;
         let Some(process) = self.process(host)? else { return Ok(()) };
         if wait(&process, Duration::ZERO)? {
             return Ok(());
@@ -181,6 +181,6 @@ impl FenceMethod for SameHostFence {
             return Ok(());
         }
         let reason = "the victim was killed but has not exited; it is probably blocked in disk I/O".to_owned();
-        Err(FenceError::NotProven { method: NAME, reason })
+        Err(FenceError::NotConfirmed { method: NAME, reason })
     }
 }

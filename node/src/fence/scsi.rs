@@ -231,7 +231,7 @@ fn failed(step: &'static str, source: io::Error) -> FenceError {
 }
 
 fn truncated(what: &str) -> FenceError {
-    FenceError::NotProven { method: NAME, reason: format!("the response to {what} is truncated") }
+    FenceError::NotConfirmed { method: NAME, reason: format!("the response to {what} is truncated") }
 }
 
 impl<C: Carrier> Reservations for Scsi<C> {

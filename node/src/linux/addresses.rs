@@ -26,7 +26,7 @@ pub(super) struct Interfaces {
     /// The names of the interfaces through which such a peer has been reached.
     links: BTreeSet<String>,
     /// The source addresses with which such a peer has been reached.
-    proven: BTreeSet<IpAddr>,
+    confirmed: BTreeSet<IpAddr>,
 }
 
 impl Interfaces {
@@ -45,9 +45,9 @@ impl Interfaces {
             self.all = all;
         }
         let remote = peers.iter().filter(|peer| self.all.iter().all(|own| own.ip() != peer.ip()));
-        self.proven.extend(remote.filter_map(source_towards));
-        self.proven.retain(|ip| self.usable.iter().any(|it| it.ip() == *ip));
-        self.links.extend(self.usable.iter().filter(|it| self.proven.contains(&it.ip())).map(|it| it.name.clone()));
+        self.confirmed.extend(remote.filter_map(source_towards));
+        self.confirmed.retain(|ip| self.usable.iter().any(|it| it.ip() == *ip));
+        self.links.extend(self.usable.iter().filter(|it| self.confirmed.contains(&it.ip())).map(|it| it.name.clone()));
         self
     }
 
@@ -60,16 +60,16 @@ impl Interfaces {
         if self.usable.is_empty() {
             return self.all.iter().filter(|it| it.is_loopback()).map(Interface::ip).collect();
         }
-        choose(self.usable.iter().map(Interface::ip).collect(), &self.proven, turn)
+        choose(self.usable.iter().map(Interface::ip).collect(), &self.confirmed, turn)
     }
 }
 
-/// Chooses the addresses to publish. If not all fit, the `proven` ones stay and the rest rotate with `turn`.
-fn choose(all: Vec<IpAddr>, proven: &BTreeSet<IpAddr>, turn: usize) -> Vec<IpAddr> {
+/// Chooses the addresses to publish. If not all fit, the `confirmed` ones stay and the rest rotate with `turn`.
+fn choose(all: Vec<IpAddr>, confirmed: &BTreeSet<IpAddr>, turn: usize) -> Vec<IpAddr> {
     if all.len() <= ADDRESS_COUNT_MAX {
         return all;
     }
-    let kept: Vec<IpAddr> = proven.iter().copied().take(ADDRESS_COUNT_MAX / 2).collect();
+    let kept: Vec<IpAddr> = confirmed.iter().copied().take(ADDRESS_COUNT_MAX / 2).collect();
     let others = all.iter().filter(|ip| !kept.contains(ip));
     let free = ADDRESS_COUNT_MAX - kept.len();
     let first = turn.wrapping_mul(free) % (all.len() - kept.len());

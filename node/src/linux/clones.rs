@@ -33,7 +33,7 @@ fn unrecovered(survey: &Survey) -> Vec<&NodeDescriptor> {
     let Some(epoch) = survey.epoch() else { return Vec::new() };
     let slots =
         survey.slots.iter().filter(|slot| epoch.member(slot.number).is_some() || epoch.victim(slot.number).is_some());
-    slots.filter_map(|slot| Some(&slot.beat.record.as_ref().ok()?.person)).collect()
+    slots.filter_map(|slot| Some(&slot.heartbeat.record.as_ref().ok()?.descriptor)).collect()
 }
 
 /// Whether `descriptor` publishes exactly the addresses `own`. That identifies this machine, because two running
@@ -101,11 +101,13 @@ fn refusal(twins: &str) -> MountError {
 /// A member is a twin. If `is_successor`, that causes only a warning.
 pub(super) fn check_duplicates(member: &Member, is_successor: bool) -> Result<(), MountError> {
     let (nodes, nonce) = member.inspect(|node| (node.membership().peer_statuses(now()), node.membership().nonce()));
-    let Some(own) = nodes.iter().find(|node| node.node.nonce == nonce).map(|node| &node.person) else { return Ok(()) };
-    for peer in nodes.iter().filter(|peer| peer.is_heard && peer.person.host.boot != own.host.boot) {
-        let name = &peer.person.name;
+    let Some(own) = nodes.iter().find(|node| node.node.nonce == nonce).map(|node| &node.descriptor) else {
+        return Ok(());
+    };
+    for peer in nodes.iter().filter(|peer| peer.is_reachable && peer.descriptor.host.boot != own.host.boot) {
+        let name = &peer.descriptor.name;
         let id = peer.node;
-        if own.host.rebooted(&peer.person.host) {
+        if own.host.rebooted(&peer.descriptor.host) {
             if !is_successor {
                 return Err(refusal(name));
             }

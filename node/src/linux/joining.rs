@@ -166,14 +166,8 @@ impl ClusterNode {
             given => given.clone(),
         };
         let name = identity.node_name();
-        let settings = Settings {
-            area: area.clone(),
-            name,
-            port: identity.port,
-            addresses,
-            is_sole: is_single_node,
-            has_private_layer,
-        };
+        let settings =
+            Settings { area: area.clone(), name, port: identity.port, addresses, is_single_node, has_private_layer };
         let host = clones::own_host(&settings).await?;
         reverts::refuse_beside_original(&area, host).await?;
         let (platform, fencer) =
@@ -287,8 +281,8 @@ fn check_private_layers(member: &Member) -> Result<(), MountError> {
     let (nodes, nonce) =
         member.inspect(|node| (node.membership().peer_statuses(clock::now()), node.membership().nonce()));
     let Some(own) = nodes.iter().find(|node| node.node.nonce == nonce) else { return Ok(()) };
-    let others = nodes.iter().filter(|peer| peer.is_heard && own.person.cannot_share_with(&peer.person));
-    let names: Vec<&str> = others.map(|peer| peer.person.name.as_str()).collect();
+    let others = nodes.iter().filter(|peer| peer.is_reachable && own.descriptor.cannot_share_with(&peer.descriptor));
+    let names: Vec<&str> = others.map(|peer| peer.descriptor.name.as_str()).collect();
     if names.is_empty() { Ok(()) } else { Err(MountError::PrivateLayer { nodes: names.join(", ") }) }
 }
 
@@ -327,10 +321,10 @@ mod tests {
             sequence,
             state,
             lease: Lease::MIN,
-            hears: SlotSet(0),
+            reachable: SlotSet(0),
             epoch: 1,
             latency: Span(0),
-            person: NodeDescriptor { name: "other".to_owned(), ..NodeDescriptor::empty() },
+            descriptor: NodeDescriptor { name: "other".to_owned(), ..NodeDescriptor::empty() },
         };
         area.write(offset, &heartbeat.encode(seal, offset)).await.unwrap();
     }
@@ -370,7 +364,7 @@ mod tests {
         Area::create(Arc::clone(&device), seal, Lease::MIN, &[]).await.unwrap();
 
         let first = alone("first").await.unwrap().unwrap();
-        assert!(matches!(join("late").await.err(), Some(MountError::HadAlone { node }) if node == "first"));
+        assert!(matches!(join("late").await.err(), Some(MountError::UsedInSingleNodeMode { node }) if node == "first"));
         assert!(matches!(alone("late").await.err(), Some(MountError::InUseElsewhere { nodes }) if nodes == "first"));
         first.leave(true).await;
 

@@ -27,7 +27,7 @@ pub(super) fn platform(
     fencing: FencingOptions,
     setup: Option<FenceSetup>,
 ) -> io::Result<(Platform, Arc<HostFencer>)> {
-    let network = Arc::new(Sockets::bind(settings.port, settings.is_sole)?);
+    let network = Arc::new(Sockets::bind(settings.port, settings.is_single_node)?);
     address_space::register(&host);
     let same_host = SameHostFence { own: host, executable: proc::link("self", "exe")?, timeout: EXIT_TIMEOUT };
     let fencer = Arc::new(HostFencer::new(settings.area.clone(), fencing, setup, settings.name.clone(), same_host));

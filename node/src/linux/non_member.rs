@@ -41,7 +41,7 @@ pub async fn refuse_if_used(device: Arc<dyn BlockDevice>) -> Result<(), MountErr
     while !before.is_empty() && tokio::time::Instant::now() < deadline {
         tokio::time::sleep(Duration::from_micros(times.heartbeat().0)).await;
         let now = read_heartbeats().await?;
-        let names: Vec<&str> = advanced(&before, &now).map(|heartbeat| heartbeat.person.name.as_str()).collect();
+        let names: Vec<&str> = advanced(&before, &now).map(|heartbeat| heartbeat.descriptor.name.as_str()).collect();
         if !names.is_empty() {
             return Err(MountError::InUseElsewhere { nodes: names.join(", ") });
         }
@@ -113,7 +113,7 @@ pub(super) fn advanced<'a>(before: &'a [Heartbeat], now: &'a [Heartbeat]) -> imp
 pub(super) async fn no_reply_error(area: &Area, own_port: u16) -> MountError {
     let mut members = area.active_heartbeats().await.unwrap_or_default();
     // A bootstrapping node, which may be this one, has not mounted the volume.
-    members.retain(|heartbeat| heartbeat.state != State::Founding);
+    members.retain(|heartbeat| heartbeat.state != State::Bootstrapping);
     if members.is_empty() {
         let message = "cannot join the cluster: no other node has the volume mounted, but the disk did not complete this \
                        node's heartbeats in time. Check the storage path (dmesg) and other load on the disk";
@@ -121,12 +121,12 @@ pub(super) async fn no_reply_error(area: &Area, own_port: u16) -> MountError {
     }
     let described = members.iter().map(|heartbeat| {
         let addresses: Vec<String> =
-            heartbeat.person.addresses.iter().map(|at| member::address(at).to_string()).collect();
-        format!("{} ({})", heartbeat.person.name, addresses.join(", "))
+            heartbeat.descriptor.addresses.iter().map(|at| member::address(at).to_string()).collect();
+        format!("{} ({})", heartbeat.descriptor.name, addresses.join(", "))
     });
     let nodes = described.collect::<Vec<_>>().join(", ");
     let ports: Vec<u16> =
-        members.iter().flat_map(|heartbeat| &heartbeat.person.addresses).map(|at| at.port()).collect();
+        members.iter().flat_map(|heartbeat| &heartbeat.descriptor.addresses).map(|at| at.port()).collect();
     if ports.is_empty() {
         return MountError::OutOfReach { nodes };
     }
@@ -177,10 +177,10 @@ mod tests {
             sequence: 9,
             state: State::Clean,
             lease: Lease::MIN,
-            hears: SlotSet::default(),
+            reachable: SlotSet::default(),
             epoch: 1,
             latency: Span(0),
-            person: NodeDescriptor::empty(),
+            descriptor: NodeDescriptor::empty(),
         };
         let offset = area.header().layout.slot(SlotNo(0));
         area.write(offset, &last_heartbeat.encode(&area.header().seal, offset)).await.unwrap();

@@ -39,23 +39,23 @@ impl TwinWatch {
         let survey = self.area.survey().await?;
         let began = Instant::now();
         let suspects = survey.slots.iter().filter(|slot| self.is_suspect(slot, survey.epoch()));
-        let suspects: Vec<_> = suspects.map(|slot| slot.beat.record.as_ref().ok().map(position)).collect();
+        let suspects: Vec<_> = suspects.map(|slot| slot.heartbeat.record.as_ref().ok().map(position)).collect();
         if suspects.is_empty() || suspects == *self.stopped.lock() {
             return Ok(Vec::new());
         }
         let known: BTreeSet<(Nonce, u64)> = heartbeats(&survey).map(position).collect();
         let agreed = survey.epoch().map_or(self.area.header().lease, |epoch| epoch.lease);
-        let of_other_boots = heartbeats(&survey).filter(|heartbeat| self.host.rebooted(&heartbeat.person.host));
+        let of_other_boots = heartbeats(&survey).filter(|heartbeat| self.host.rebooted(&heartbeat.descriptor.host));
         let times = of_other_boots.map(|heartbeat| heartbeat.lease).fold(agreed, Lease::max).times();
         loop {
             tokio::time::sleep(Duration::from_micros(times.heartbeat().part(1, 2).0)).await;
             let is_last = began.elapsed() >= Duration::from_micros(times.lease_over().0);
             let mut advanced = self.area.active_heartbeats().await?;
             advanced.retain(|heartbeat| {
-                self.host.rebooted(&heartbeat.person.host) && !known.contains(&position(heartbeat))
+                self.host.rebooted(&heartbeat.descriptor.host) && !known.contains(&position(heartbeat))
             });
             if !advanced.is_empty() {
-                return Ok(advanced.into_iter().map(|heartbeat| heartbeat.person.name).collect());
+                return Ok(advanced.into_iter().map(|heartbeat| heartbeat.descriptor.name).collect());
             }
             if is_last {
                 *self.stopped.lock() = suspects;
@@ -69,20 +69,20 @@ impl TwinWatch {
         let may_write = epoch.is_none_or(|epoch| {
             epoch.member(slot.number).is_some() || epoch.victim(slot.number).is_some_and(|it| it.fenced.is_none())
         });
-        let Ok(heartbeat) = &slot.beat.record else {
+        let Ok(heartbeat) = &slot.heartbeat.record else {
             // The node may be writing its heartbeat just now.
             let mut registers = slot.registers.iter().filter_map(|copy| copy.record.as_ref().ok());
-            return may_write && registers.any(|record| self.host.rebooted(&record.person.host));
+            return may_write && registers.any(|record| self.host.rebooted(&record.descriptor.host));
         };
         let is_bootstrapping = epoch.is_some_and(|epoch| heartbeat.generation > epoch.generation(slot.number));
-        matches!(heartbeat.state, State::Founding | State::Member | State::Frozen)
-            && self.host.rebooted(&heartbeat.person.host)
+        matches!(heartbeat.state, State::Bootstrapping | State::Member | State::Suspended)
+            && self.host.rebooted(&heartbeat.descriptor.host)
             && (may_write || is_bootstrapping)
     }
 }
 
 fn heartbeats(survey: &Survey) -> impl Iterator<Item = &Heartbeat> {
-    survey.slots.iter().filter_map(|slot| slot.beat.record.as_ref().ok())
+    survey.slots.iter().filter_map(|slot| slot.heartbeat.record.as_ref().ok())
 }
 
 /// Identifies a heartbeat.

@@ -51,7 +51,7 @@ fn reason(member: &Member, core: &Arc<Core>) -> String {
     let stopped_after = lease.times().gap();
     // A peer that has returned may have bootstrapped the cluster meanwhile.
     if let Phase::Blocked(nodes) = &phase
-        && (core.is_admitted() || peers.iter().all(|peer| peer.silent >= stopped_after))
+        && (core.is_admitted() || peers.iter().all(|peer| peer.heartbeat_age >= stopped_after))
     {
         let nodes = nodes.join(", ");
         let remedy = "lunfs evict DEVICE NODE... --confirm-dead";
@@ -62,7 +62,7 @@ fn reason(member: &Member, core: &Arc<Core>) -> String {
     }
     if !core.is_admitted() {
         let is_unplugged =
-            member.inspect(|node| node.membership().lacks_link()) && peers.iter().all(|peer| !peer.is_heard);
+            member.inspect(|node| node.membership().lacks_link()) && peers.iter().all(|peer| !peer.is_reachable);
         return for_admission(&peers, stopped_after)
             + if is_unplugged { ". This host has no network link" } else { "" };
     }
@@ -79,17 +79,18 @@ fn reason(member: &Member, core: &Arc<Core>) -> String {
 /// `stopped_after`: the age from which a heartbeat counts as stopped.
 fn for_admission(peers: &[PeerStatus], stopped_after: Span) -> String {
     let is_member = |peer: &PeerStatus| matches!(peer.part, MembershipRole::Member | MembershipRole::Leaving);
-    let is_live = |peer: &PeerStatus| is_member(peer) && peer.silent < stopped_after;
+    let is_live = |peer: &PeerStatus| is_member(peer) && peer.heartbeat_age < stopped_after;
     // Such a member admits no node, and publishes no address.
-    if let Some(node) = names(peers, |peer| is_live(peer) && peer.person.is_sole) {
+    if let Some(node) = names(peers, |peer| is_live(peer) && peer.descriptor.is_single_node) {
         return format!("for {node} to release the volume: it has mounted it with -o single, or runs a command on it");
     }
     let with_addresses = |peer: &PeerStatus| {
-        let addresses: Vec<String> = peer.person.addresses.iter().map(|at| member::address(at).to_string()).collect();
+        let addresses: Vec<String> =
+            peer.descriptor.addresses.iter().map(|at| member::address(at).to_string()).collect();
         format!("{} ({})", name(peer), addresses.join(", "))
     };
     let unreachable: Vec<String> =
-        peers.iter().filter(|peer| is_live(peer) && !peer.is_heard).map(with_addresses).collect();
+        peers.iter().filter(|peer| is_live(peer) && !peer.is_reachable).map(with_addresses).collect();
     if !unreachable.is_empty() {
         return format!(
             "for a reply from {}. Check the network, and the firewall for TCP and UDP",
@@ -137,7 +138,7 @@ fn for_lock(core: &Arc<Core>, lock: Name) -> String {
 }
 
 fn name(peer: &PeerStatus) -> String {
-    if peer.person.name.is_empty() { peer.node.to_string() } else { peer.person.name.clone() }
+    if peer.descriptor.name.is_empty() { peer.node.to_string() } else { peer.descriptor.name.clone() }
 }
 
 fn names(peers: &[PeerStatus], is_meant: impl Fn(&PeerStatus) -> bool) -> Option<String> {
@@ -155,11 +156,11 @@ mod tests {
     fn peer(name: &str, part: MembershipRole, heartbeat_age_ms: u64, is_reachable: bool) -> PeerStatus {
         PeerStatus {
             node: NodeId { slot: SlotNo(1), generation: Generation(1), nonce: Nonce(1) },
-            person: NodeDescriptor { name: name.to_owned(), ..NodeDescriptor::default() },
+            descriptor: NodeDescriptor { name: name.to_owned(), ..NodeDescriptor::default() },
             part,
-            is_frozen: false,
-            silent: Span::ms(heartbeat_age_ms),
-            is_heard: is_reachable,
+            is_suspended: false,
+            heartbeat_age: Span::ms(heartbeat_age_ms),
+            is_reachable,
         }
     }
 
@@ -172,7 +173,7 @@ mod tests {
         assert_eq!(reason(&[live.clone(), stopped.clone()]), "to see whether the disk heartbeats of b have stopped");
         assert!(reason(&[stopped, peer("c", MembershipRole::Member, 0, false)]).starts_with("for a reply from c ("));
         let mut single = peer("e", MembershipRole::Member, 0, false);
-        single.person.is_sole = true;
+        single.descriptor.is_single_node = true;
         assert!(reason(&[single]).starts_with("for e to release the volume"));
         let failed = |part| for_failed(&[live.clone(), peer("d", part, 9000, false)]);
         assert_eq!(failed(MembershipRole::Member), None);

@@ -47,7 +47,7 @@ impl ClusterNode {
             Phase::Refused(Obstacle::Occupied(nodes)) if self.core.is_single_node => {
                 MountError::InUseElsewhere { nodes: nodes.join(", ") }
             }
-            Phase::Refused(Obstacle::Occupied(nodes)) => MountError::HadAlone { node: nodes.join(", ") },
+            Phase::Refused(Obstacle::Occupied(nodes)) => MountError::UsedInSingleNodeMode { node: nodes.join(", ") },
             Phase::Refused(Obstacle::PrivateLayer(nodes)) => MountError::PrivateLayer { nodes: nodes.join(", ") },
             Phase::Refused(Obstacle::OtherVersion(nodes)) => MountError::OtherVersion { nodes: nodes.join(", ") },
             _ => MountError::NotAdmitted,

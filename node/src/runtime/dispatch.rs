@@ -41,7 +41,7 @@ impl Client for Core {
         self.locks.calls.receive(member, own, from, message);
     }
 
-    fn hear(&self, member: &Member, event: Output) {
+    fn handle_event(&self, member: &Member, event: Output) {
         if self.services.on_event(&event) {
             return;
         }
@@ -70,7 +70,7 @@ impl Client for Core {
                 self.handle(member, LifecycleEvent::StreamLost { peer, renewed_until });
             }
             // The member has handled or logged these.
-            Output::ReservationLost | Output::Nonsense { .. } | Output::Send { .. } | Output::Peers(_) => {}
+            Output::ReservationLost | Output::ProtocolViolation { .. } | Output::Send { .. } | Output::Peers(_) => {}
         }
     }
 }
@@ -83,7 +83,7 @@ impl Core {
                 return self.on_epoch(member, &epoch);
             }
             membership::Output::EpochChanged { epoch } => return self.on_epoch(member, &epoch),
-            membership::Output::Thawed => return tracing::info!("lease renewed; I/O resumed"),
+            membership::Output::Resumed => return tracing::info!("lease renewed; I/O resumed"),
             membership::Output::LeaseUntil { until } => {
                 let stall = member.inspect(|node| {
                     let times = node.membership().epoch().lease.times();
@@ -104,8 +104,8 @@ impl Core {
                 }
                 LifecycleEvent::LeaseUntil(until)
             }
-            membership::Output::Frozen => LifecycleEvent::LeaseExpired,
-            membership::Output::Expelled { node, reason } => {
+            membership::Output::Suspended => LifecycleEvent::LeaseExpired,
+            membership::Output::Evicted { node, reason } => {
                 let may_resume = member.inspect(|node| node.membership().may_resume()) && self.fs().is_some();
                 LifecycleEvent::Evicted { node, reason, may_resume }
             }
@@ -257,8 +257,10 @@ impl Core {
             let (lease, dead_after, reaches_all) = member.inspect(|node| {
                 let membership = node.membership();
                 let epoch = membership.epoch();
-                let reaches_all =
-                    membership.peer_statuses(member.now()).iter().all(|peer| peer.is_heard || !epoch.has(peer.node));
+                let reaches_all = membership
+                    .peer_statuses(member.now())
+                    .iter()
+                    .all(|peer| peer.is_reachable || !epoch.has(peer.node));
                 (epoch.lease.times().lease, membership.dead_after(), reaches_all)
             });
             let allowance = |limit: Span| limit.0.saturating_sub(lease.part(3, 2).0).max(lease.part(1, 4).0);

@@ -66,12 +66,13 @@ impl PendingGlimpses {
         let (statuses, times) = member
             .inspect(|node| (node.membership().peer_statuses(member.now()), node.membership().epoch().lease.times()));
         // Without an answer, the request waits for a member that does not respond: the master or the directory node.
-        let unresponsive = statuses.iter().filter(|status| !status.is_heard && status.silent >= times.net_silent());
+        let unresponsive =
+            statuses.iter().filter(|status| !status.is_reachable && status.heartbeat_age >= times.net_silent());
         let holders =
             reply.unwrap_or_else(|| unresponsive.map(|status| crate::engine::lock_node(status.node)).collect());
         let name_of = |holder: &dlm::NodeId| {
             let known = statuses.iter().find(|status| crate::engine::lock_node(status.node) == *holder);
-            known.map_or_else(|| holder.to_string(), |status| status.person.name.clone())
+            known.map_or_else(|| holder.to_string(), |status| status.descriptor.name.clone())
         };
         holders.iter().map(name_of).collect()
     }

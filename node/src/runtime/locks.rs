@@ -221,11 +221,11 @@ impl ClusterLocks {
             }
             dlm::Output::Glimpsed { glimpse, value } => self.glimpses.on_glimpse_reply(glimpse, value),
             dlm::Output::Holders { glimpse, holders } => self.glimpses.on_holders_reply(glimpse, holders),
-            dlm::Output::Show { asker: requester, glimpse, lock } => {
+            dlm::Output::GlimpseCallback { requester, glimpse, lock } => {
                 let name = self.table.lock().names.get(&lock).copied();
                 let Ok(member) = self.member() else { return };
                 let submit = move |value| {
-                    if let Err(error) = member.lock(dlm::Input::Show { asker: requester, glimpse, value }) {
+                    if let Err(error) = member.lock(dlm::Input::GlimpseCallback { requester, glimpse, value }) {
                         tracing::debug!(%error, "cannot reply to a glimpse");
                     }
                 };
@@ -272,7 +272,7 @@ impl ClusterLocks {
                 name,
                 DlmLock { lock, pending: PendingLockRequest::boxed(self.clock.now(), mode, sender), lacks_lvb: false },
             );
-            dlm::Input::Request { lock, name: bridge::resource(name), mode, manner: flags }
+            dlm::Input::Request { lock, name: bridge::resource(name), mode, flags }
         });
         submitted.map_err(log_as_withdrawn)?;
         self.wait_for_reply(name, mode, reply).await
@@ -287,9 +287,7 @@ impl ClusterLocks {
             held.pending = PendingLockRequest::boxed(self.clock.now(), mode, sender);
             held.lock
         };
-        self.member()?
-            .lock(dlm::Input::Convert { lock, mode, manner: flags, value: None })
-            .map_err(log_as_withdrawn)?;
+        self.member()?.lock(dlm::Input::Convert { lock, mode, flags, value: None }).map_err(log_as_withdrawn)?;
         self.wait_for_reply(name, mode, reply).await
     }
 
@@ -376,18 +374,18 @@ impl LockService for ClusterLocks {
     fn acquire(&self, name: Name, mode: Mode, waits: bool) -> AcquireFuture<'_> {
         Box::pin(async move {
             tracing::trace!(lock = %name, %mode, waits, "lock request");
-            let Some(mode) = bridge::mode(mode) else { return Ok(Grant::Still) };
+            let Some(mode) = bridge::mode(mode) else { return Ok(Grant::Converted) };
             let is_deferred = name.as_deferred().is_some() && !mutant!(DeferredBesideReaders);
             let mode = if is_deferred { dlm::Mode::ConcurrentWrite } else { mode };
             let flags = RequestFlags { try_only: !waits, alternate: None };
             let is_held = self.table.lock().held.contains_key(&name);
             if is_held {
                 match self.convert(name, mode, flags).await? {
-                    Ok(()) => return Ok(Grant::Still),
+                    Ok(()) => return Ok(Grant::Converted),
                     Err(_) => return Ok(Grant::Refused),
                 }
             }
-            let acquired = if mutant!(AcquiredAsConverted) { Grant::Still } else { Grant::Anew };
+            let acquired = if mutant!(AcquiredAsConverted) { Grant::Converted } else { Grant::Acquired };
             Ok(if self.request(name, mode, flags).await?.is_ok() { acquired } else { Grant::Refused })
         })
     }
@@ -405,7 +403,7 @@ impl LockService for ClusterLocks {
             let holders = self.holders(name).await;
             let Ok(member) = self.member() else { return false };
             let statuses = member.inspect(|node| node.membership().peer_statuses(member.now()));
-            statuses.iter().any(|peer| peer.is_heard && holders.contains(&crate::engine::lock_node(peer.node)))
+            statuses.iter().any(|peer| peer.is_reachable && holders.contains(&crate::engine::lock_node(peer.node)))
         })
     }
 
@@ -492,7 +490,7 @@ impl LockService for ClusterLocks {
         let lock = self.table.lock().held.get(&name).map(|held| held.lock);
         if let Some(lock) = lock {
             self.submit_with_payload(
-                dlm::Input::Convert { lock, mode, manner: RequestFlags::default(), value },
+                dlm::Input::Convert { lock, mode, flags: RequestFlags::default(), value },
                 payload,
             );
         }

@@ -30,7 +30,7 @@ impl LvbWatch {
             }
             self.requests.lock().insert(lock, reader);
             let name = bridge::resource(Name { kind: Kind::Inode, number });
-            Input::Request { lock, name, mode: Mode::Null, manner: RequestFlags { try_only: true, alternate: None } }
+            Input::Request { lock, name, mode: Mode::Null, flags: RequestFlags { try_only: true, alternate: None } }
         };
         member.new_lock(request).ok();
     }

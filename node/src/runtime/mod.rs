@@ -159,7 +159,7 @@ impl ClusterNode {
             reports: reports::Reports::default(),
             scans: recovery::Scans::default(),
             fs: OnceLock::new(),
-            is_single_node: settings.is_sole,
+            is_single_node: settings.is_single_node,
             skips_replay: terms.skips_replay,
             confirmed_dead: terms.dead,
             lifecycle: watch::Sender::default(),

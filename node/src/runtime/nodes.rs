@@ -59,7 +59,7 @@ impl ClusterHandle {
         self.member.inspect(|node| {
             let mut statuses = node.membership().peer_statuses(self.member.now()).into_iter();
             let own = statuses.find(|status| status.node.nonce == node.membership().nonce());
-            own.map(|own| (own.person.name, own.node.to_string())).unwrap_or_default()
+            own.map(|own| (own.descriptor.name, own.node.to_string())).unwrap_or_default()
         })
     }
 
@@ -103,7 +103,10 @@ impl ClusterHandle {
     /// The names of the peers that answer datagrams, and whose connection is down or keeps breaking.
     pub fn unstable_peers(&self) -> Vec<String> {
         let peers = self.member.inspect(|node| node.membership().peer_statuses(self.member.now())).into_iter();
-        peers.filter(|peer| peer.is_heard && self.member.is_unstable(peer.node)).map(|peer| peer.person.name).collect()
+        peers
+            .filter(|peer| peer.is_reachable && self.member.is_unstable(peer.node))
+            .map(|peer| peer.descriptor.name)
+            .collect()
     }
 
     /// The status of all members and victims.
@@ -120,24 +123,24 @@ impl ClusterHandle {
             )
         });
         let describe = |status: &PeerStatus| NodeStatus {
-            name: status.person.name.clone(),
+            name: status.descriptor.name.clone(),
             id: status.node.to_string(),
-            addresses: status.person.addresses.iter().map(crate::runtime::member::address).collect(),
+            addresses: status.descriptor.addresses.iter().map(crate::runtime::member::address).collect(),
             state: match status.part {
-                MembershipRole::Member | MembershipRole::Leaving if status.is_frozen => NodeState::Frozen,
+                MembershipRole::Member | MembershipRole::Leaving if status.is_suspended => NodeState::Suspended,
                 MembershipRole::Member => NodeState::Member,
                 MembershipRole::Leaving => NodeState::Leaving,
                 MembershipRole::Evicted { is_blocked: false } => NodeState::Evicted,
-                MembershipRole::Evicted { is_blocked: true } => NodeState::Doubtful,
+                MembershipRole::Evicted { is_blocked: true } => NodeState::Unfenced,
                 MembershipRole::Recovering { .. } => NodeState::Recovering,
             },
             journal: journals.get(&crate::engine::lock_node(status.node)).copied(),
-            silent_ms: status.silent.as_ms(),
-            is_heard: status.is_heard,
+            silent_ms: status.heartbeat_age.as_ms(),
+            is_reachable: status.is_reachable,
             is_asked: status.node.nonce == own,
         };
         let own_status = statuses.iter().find(|status| status.node.nonce == own);
-        let own_name = own_status.map(|status| status.person.name.clone()).unwrap_or_default();
+        let own_name = own_status.map(|status| status.descriptor.name.clone()).unwrap_or_default();
         let fencing = self.member.fencing().into_iter();
         Nodes {
             nodes: statuses.iter().map(describe).collect(),
@@ -145,9 +148,9 @@ impl ClusterHandle {
             lease_ms: epoch.lease.as_ms(),
             has_lease,
             frozen_by: freezer.or_else(|| fs.has_frozen().then_some(own_name)),
-            is_sole: statuses.iter().any(|status| status.person.is_sole),
+            is_single_node: statuses.iter().any(|status| status.descriptor.is_single_node),
             fencing: fencing
-                .map(|finding| Fencing { method: finding.rung.to_owned(), problem: finding.answer.err() })
+                .map(|finding| Fencing { method: finding.method.to_owned(), problem: finding.answer.err() })
                 .collect(),
         }
     }
@@ -163,7 +166,7 @@ impl ClusterHandle {
     /// The journal of each node: the current one if that is known in time, or else the last known one.
     async fn journals(&self, fs: &Arc<Fs>) -> HashMap<dlm::NodeId, u32> {
         let statuses = self.member.inspect(|node| node.membership().peer_statuses(self.member.now()));
-        let is_stalled = self.awaits_recovery() || statuses.iter().any(|status| !status.is_heard);
+        let is_stalled = self.awaits_recovery() || statuses.iter().any(|status| !status.is_reachable);
         let limit = if is_stalled { JOURNALS_STALLED_MAX } else { JOURNALS_MAX };
         self.core.clock.timeout(limit, self.query_journals(fs)).await;
         let mut known = self.core.reports.journals.lock();
@@ -223,11 +226,11 @@ impl ClusterHandle {
             .member
             .inspect(|node| (node.membership().peer_statuses(self.member.now()), node.membership().epoch().lease));
         let matching: Vec<&PeerStatus> =
-            statuses.iter().filter(|status| matches_name(name, status.node, &status.person.name)).collect();
+            statuses.iter().filter(|status| matches_name(name, status.node, &status.descriptor.name)).collect();
         let dead = match matching.as_slice() {
             [dead] => *dead,
             [] => {
-                let names: Vec<&str> = statuses.iter().map(|status| status.person.name.as_str()).collect();
+                let names: Vec<&str> = statuses.iter().map(|status| status.descriptor.name.as_str()).collect();
                 return Err(error_reply(
                     Errno::NOENT,
                     format!("{name}: no such node; the nodes are {}", names.join(", ")),
@@ -243,9 +246,9 @@ impl ClusterHandle {
             }
         };
         let silent_max = lease.times().disk_silent();
-        if dead.silent < silent_max {
-            let silent = dead.silent.as_ms();
-            let rest = (silent_max.as_ms() - dead.silent.as_ms()).div_ceil(1000);
+        if dead.heartbeat_age < silent_max {
+            let silent = dead.heartbeat_age.as_ms();
+            let rest = (silent_max.as_ms() - dead.heartbeat_age.as_ms()).div_ceil(1000);
             let message = format!(
                 "cannot evict {name}: it is alive or has only just failed (last disk heartbeat {silent} ms ago); unmount the volume on that node, or try again in {rest} s"
             );

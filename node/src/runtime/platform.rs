@@ -194,7 +194,7 @@ pub trait Fencer: Any + Send + Sync {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FenceMethodStatus {
     /// The name of the fencing method.
-    pub rung: &'static str,
+    pub method: &'static str,
     /// `Ok` if the method is available, otherwise the reason why it is not.
     pub answer: Result<(), String>,
 }
@@ -202,7 +202,7 @@ pub struct FenceMethodStatus {
 impl std::fmt::Display for FenceMethodStatus {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match &self.answer {
-            Ok(()) => write!(f, "{}: available", self.rung),
+            Ok(()) => write!(f, "{}: available", self.method),
             // The reason begins with the name of the method.
             Err(why) => write!(f, "{why}"),
         }

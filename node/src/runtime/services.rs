@@ -114,16 +114,19 @@ impl Node for ServiceNode {
         let is_member = |status: &&PeerStatus| matches!(status.part, MembershipRole::Member | MembershipRole::Leaving);
         let describe = |status: &PeerStatus| service::node::Member {
             id: crate::engine::lock_node(status.node),
-            name: status.person.name.clone(),
+            name: status.descriptor.name.clone(),
             addresses: status
-                .person
+                .descriptor
                 .addresses
                 .iter()
                 .map(|address| crate::runtime::member::address(address).ip())
                 .collect(),
         };
         let is_healthy = |status: &PeerStatus| {
-            is_member(&status) && status.is_heard && !status.is_frozen && status.silent < epoch.lease.times().lease
+            is_member(&status)
+                && status.is_reachable
+                && !status.is_suspended
+                && status.heartbeat_age < epoch.lease.times().lease
         };
         let is_stalled = !has_lease || self.fs.is_frozen() || !statuses.iter().all(is_healthy);
         let (own, peers): (Vec<_>, Vec<_>) =

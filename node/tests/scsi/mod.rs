@@ -201,7 +201,7 @@ impl Disk {
 pub fn target(key: u64) -> Target {
     Target {
         node: NodeId { slot: SlotNo(1), generation: Generation(1), nonce: Nonce(key) },
-        person: NodeDescriptor::default(),
+        descriptor: NodeDescriptor::default(),
     }
 }
 

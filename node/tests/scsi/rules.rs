@@ -31,7 +31,7 @@ fn a_reservation_that_is_lost_during_the_drain_confirms_nothing() {
     let (mut one, _two) = (disk.join(&[1], 11), disk.join(&[2], 22));
     assert_eq!(one.preempt(22).unwrap(), Preempted::Draining);
     disk.restart_without_keys();
-    assert!(matches!(one.confirm(22), Err(FenceError::NotProven { .. })));
+    assert!(matches!(one.confirm(22), Err(FenceError::NotConfirmed { .. })));
 }
 
 fn a_missing_key_confirms_fencing_only_if_it_was_verified() {
@@ -39,9 +39,9 @@ fn a_missing_key_confirms_fencing_only_if_it_was_verified() {
     let (mut one, _two, mut three) = (disk.join(&[1], 11), disk.join(&[2], 22), disk.join(&[3], 33));
     one.fence(&target(22)).unwrap();
     assert_eq!(three.preempt(22).unwrap(), Preempted::Draining, "another survivor was faster");
-    assert!(matches!(disk.join(&[4], 44).preempt(22), Err(FenceError::NotProven { .. })));
+    assert!(matches!(disk.join(&[4], 44).preempt(22), Err(FenceError::NotConfirmed { .. })));
     three.retain_verified(|key| *key != 22);
-    assert!(matches!(three.preempt(22), Err(FenceError::NotProven { .. })));
+    assert!(matches!(three.preempt(22), Err(FenceError::NotConfirmed { .. })));
 }
 
 fn the_previous_key_of_a_failed_path_does_not_survive_fencing() {

@@ -95,7 +95,7 @@ fn feed_link<'a>(frames: impl Iterator<Item = &'a [u8]>) {
 fn feed_lockspace<'a>(frames: impl Iterator<Item = &'a [u8]>) {
     let (mut space, from, mode) = (Lockspace::new(NODES[0]), NODES[1], Mode::Exclusive);
     let recovery = [Message::Marker { epoch: Epoch(1) }, Message::Reported, Message::Complete].map(AnyMessage::Base);
-    let request = |id| Input::Request { lock: LockId(id), name: name(id), mode, manner: dlm::RequestFlags::default() };
+    let request = |id| Input::Request { lock: LockId(id), name: name(id), mode, flags: dlm::RequestFlags::default() };
     for input in [
         Input::Epoch(EpochRecord { epoch: Epoch(1), members: NODES.to_vec(), ..EpochRecord::default() }),
         Input::Frame { from, bytes: encode(&recovery).unwrap() },

@@ -126,7 +126,7 @@ pub(super) async fn join(process: &Arc<Process>, host: Arc<dyn Frontend>) -> Res
         name: format!("m{}", process.machine),
         port: 0,
         addresses: vec![address_of(process.machine)],
-        is_sole: false,
+        is_single_node: false,
         has_private_layer: false,
     };
     if let Some(durable) = host.durable()

@@ -62,7 +62,7 @@ impl Fencer for Methods {
 
     fn fence(self: Arc<Self>, _: Member, method: FenceMethodKind, target: Target) -> BoxFuture<'static, bool> {
         Box::pin(async move {
-            let (sim, host) = (&self.0.sim, &target.person.host);
+            let (sim, host) = (&self.0.sim, &target.descriptor.host);
             sim.sleep_between(MS, 500 * MS).await;
             tracing::info!(node = %target.node, method = %method, "fencing");
             match method {
@@ -73,7 +73,7 @@ impl Fencer for Methods {
                     sim.disk.preempt(target.node.nonce.0);
                 }
                 FenceMethodKind::Agent => {
-                    let machine = machine_at((*target.person.addresses[0].ip()).into());
+                    let machine = machine_at((*target.descriptor.addresses[0].ip()).into());
                     if machine == self.0.machine {
                         return false;
                     }

@@ -51,7 +51,7 @@ impl LvbLocks {
         let build = |lock| {
             id = lock;
             self.requests.lock().insert(lock, request);
-            Input::Request { lock, name, mode, manner: RequestFlags::default() }
+            Input::Request { lock, name, mode, flags: RequestFlags::default() }
         };
         self.member().new_lock(build).unwrap();
         (id, granted.await.unwrap())

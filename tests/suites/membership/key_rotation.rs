@@ -81,10 +81,12 @@ impl Site {
                 .block_on(self.area.active_heartbeats())
                 .unwrap()
                 .into_iter()
-                .find(|it| it.person.name == name);
+                .find(|it| it.descriptor.name == name);
             found.is_some()
         });
-        found.map(|heartbeat| (heartbeat.nonce, ([127, 0, 0, 1], heartbeat.person.addresses[0].port()).into())).unwrap()
+        found
+            .map(|heartbeat| (heartbeat.nonce, ([127, 0, 0, 1], heartbeat.descriptor.addresses[0].port()).into()))
+            .unwrap()
     }
 }
 

@@ -164,8 +164,8 @@ fn continue_heartbeats(image: &Path, name: &str, is_done: impl Fn() -> bool) {
     node::admin::runtime().unwrap().block_on(async {
         let area = node::linux::find_area(&device).await.unwrap();
         let slots = area.survey().await.unwrap().slots;
-        let mut heartbeats = slots.into_iter().filter_map(|slot| Some((slot.number, slot.beat.record.ok()?)));
-        let (slot, mut heartbeat) = heartbeats.find(|(_, heartbeat)| heartbeat.person.name == name).unwrap();
+        let mut heartbeats = slots.into_iter().filter_map(|slot| Some((slot.number, slot.heartbeat.record.ok()?)));
+        let (slot, mut heartbeat) = heartbeats.find(|(_, heartbeat)| heartbeat.descriptor.name == name).unwrap();
         let offset = area.header().layout.slot(slot);
         while !is_done() {
             heartbeat.sequence += 100;

@@ -74,7 +74,7 @@ impl Drop for AbortOnDrop {
 
 fn start_handshake(mesh: &Mesh, pending: &Arc<Mutex<PendingHandshakes>>, stream: TcpStream, from: SocketAddr) {
     let mut table = pending.lock();
-    if table.tasks.len() >= mesh.0.config.strangers_max
+    if table.tasks.len() >= mesh.0.config.unauthenticated_max
         && let Some((_, task)) = choose_to_close(&table.tasks).and_then(|number| table.tasks.remove(&number))
     {
         task.abort();

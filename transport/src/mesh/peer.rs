@@ -248,7 +248,7 @@ impl PeerTask {
                 Output::Message { from, bytes } => {
                     if let Err(violation) = self.mesh.0.handler.message(&self.mesh, from, &bytes) {
                         warn!(node = %from, reason = %violation.why, "protocol violation by peer");
-                        self.handle(Input::Nonsense { why: violation.why });
+                        self.handle(Input::ProtocolViolation { why: violation.why });
                     }
                     continue;
                 }

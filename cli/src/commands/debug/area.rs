@@ -84,7 +84,7 @@ fn join_requests(out: &mut Printer<impl Write>, survey: &Survey) -> io::Result<(
         out.row(&[
             &index,
             &condition(found),
-            &request.map(|request| escape(request.person.name.as_bytes())),
+            &request.map(|request| escape(request.descriptor.name.as_bytes())),
             &request.map(|request| hex(request.nonce)),
             &request.map(|request| request.sequence),
             &request.map(|request| request.withdrawn),
@@ -109,19 +109,19 @@ fn heartbeats(out: &mut Printer<impl Write>, slots: &[&Slot]) -> io::Result<()> 
     ];
     out.table("slots", &columns)?;
     for slot in slots {
-        let heartbeat = slot.beat.record.as_ref().ok();
+        let heartbeat = slot.heartbeat.record.as_ref().ok();
         out.row(&[
             &slot.number.0,
-            &condition(&slot.beat),
-            &heartbeat.map(|heartbeat| escape(heartbeat.person.name.as_bytes())),
+            &condition(&slot.heartbeat),
+            &heartbeat.map(|heartbeat| escape(heartbeat.descriptor.name.as_bytes())),
             &heartbeat.map(|heartbeat| state_name(heartbeat.state)),
             &heartbeat.map(|heartbeat| heartbeat.generation.0),
             &heartbeat.map(|heartbeat| heartbeat.sequence),
             &heartbeat.map(|heartbeat| heartbeat.epoch),
             &heartbeat.map(|heartbeat| heartbeat.lease.as_ms()),
             &heartbeat.map(|heartbeat| hex(heartbeat.nonce)),
-            &heartbeat.map(|heartbeat| heartbeat.person.host.pid),
-            &heartbeat.map(|heartbeat| addresses(&heartbeat.person)),
+            &heartbeat.map(|heartbeat| heartbeat.descriptor.host.pid),
+            &heartbeat.map(|heartbeat| addresses(&heartbeat.descriptor)),
         ])?;
     }
     out.end()
@@ -147,7 +147,7 @@ fn registers(out: &mut Printer<impl Write>, slots: &[&Slot]) -> io::Result<()> {
                 &slot.number.0,
                 &copy,
                 &condition(found),
-                &register.map(|register| escape(register.person.name.as_bytes())),
+                &register.map(|register| escape(register.descriptor.name.as_bytes())),
                 &register.map(|register| register.sequence),
                 &register.map(|register| register.decided.number),
                 &register.map(|register| register.paxos.instance),
@@ -190,9 +190,9 @@ fn hex(nonce: Nonce) -> String {
 
 const fn state_name(state: State) -> &'static str {
     match state {
-        State::Founding => "bootstrapping",
+        State::Bootstrapping => "bootstrapping",
         State::Member => "member",
-        State::Frozen => "suspended",
+        State::Suspended => "suspended",
         State::Clean => "left",
         State::Drained => "stopped",
         State::DrainedInDoubt => "stopped, register in doubt",

@@ -69,9 +69,9 @@ pub(super) fn run<W: Write>(
         // Mounting and unmounting replays the journals, frees unlinked inodes and empties the quota change files.
         with_device(&path, |_| Ok(()))?;
     }
-    let mut found = count(&path, if repair { Access::Change } else { Access::Look })?;
+    let mut found = count(&path, if repair { Access::Change } else { Access::Read })?;
     found.differences.retain(|it| it.id.is_directory() || !only_directories);
-    let source = Source::open(&path, Access::Look)?;
+    let source = Source::open(&path, Access::Read)?;
     let directories = directories::list(&source)?;
     source.close()?;
     out.table("differences", &[("kind", 5), ("id", 10), ("name", 16), ("counted_blocks", 16), ("found_blocks", 0)])?;

@@ -23,7 +23,7 @@ limit() { lunfs quota . set "$@" >/dev/null || status=1; }
 "#;
 
 pub(super) fn run(spec: &Path) -> anyhow::Result<ExitCode> {
-    let source = Source::open(spec, Access::Look)?;
+    let source = Source::open(spec, Access::Read)?;
     let sees_all = source.mode().is_none() || rustix::process::geteuid().is_root();
     ensure!(sees_all, "permission denied: only root can list all quotas");
     let mut script = START.to_owned();

@@ -138,13 +138,13 @@ impl QuotaCommand {
         match &self.what {
             QuotaAction::Check { repair, dir } => return check::run(&self.spec, *repair, *dir, &names, out),
             QuotaAction::Report { dir: true, .. } => {
-                let source = open(Access::Look)?;
+                let source = open(Access::Read)?;
                 heading(&source, None, out)?;
                 directories::report(&source, true, out)?;
                 source.close()?;
             }
             QuotaAction::Report { user, group, .. } => {
-                let source = open(Access::Look)?;
+                let source = open(Access::Read)?;
                 // Without `--user` and `--group`, both kinds are listed.
                 let kinds = [(QuotaKind::User, !group), (QuotaKind::Group, !user)];
                 report(&source, kinds.into_iter().filter_map(|(kind, wanted)| wanted.then_some(kind)), &names, out)?;
@@ -155,7 +155,7 @@ impl QuotaCommand {
                 source.close()?;
             }
             QuotaAction::Get { whose: QuotaSubject { dir: Some(path), .. } } => {
-                let source = open(Access::Look)?;
+                let source = open(Access::Read)?;
                 directories::get(&source, path, out)?;
                 source.close()?;
             }
@@ -166,7 +166,7 @@ impl QuotaCommand {
             }
             QuotaAction::Get { whose } => {
                 let id = whose.id(&names)?;
-                let source = open(Access::Look)?;
+                let source = open(Access::Read)?;
                 show_one(&source, &source.get(id)?, &names, out)?;
                 source.close()?;
             }

@@ -24,7 +24,7 @@ pub(super) fn fetch(daemon: &Daemon) -> anyhow::Result<Overview> {
 /// at some later time.
 pub(crate) fn submit(daemon: &Daemon, edit: &Edit, dry_run: bool) -> anyhow::Result<Result<Plan, Rejection>> {
     let nodes = daemon.nodes()?.map(|nodes| nodes.nodes).unwrap_or_default();
-    if let Some(node) = nodes.iter().find(|node| node.state == NodeState::Doubtful) {
+    if let Some(node) = nodes.iter().find(|node| node.state == NodeState::Unfenced) {
         let name = escape(node.name.as_bytes());
         bail!("node {name} has failed and is not fenced, so nothing was changed; 'lunfs status' says what to do");
     }

@@ -85,7 +85,7 @@ fn show_memory(out: &mut Printer<impl Write>, memory: Memory) -> io::Result<()> 
 }
 
 fn show_membership(out: &mut Printer<impl Write>, nodes: &Nodes, dead_after_ms: Option<u32>) -> io::Result<()> {
-    show_sharing(out, nodes.is_sole)?;
+    show_sharing(out, nodes.is_single_node)?;
     out.field_if("epoch", out.is_json().then_some(nodes.epoch))?;
     out.field("lease_ms", nodes.lease_ms)?;
     out.field_if("dead_after_ms", dead_after_ms)
@@ -149,7 +149,7 @@ fn show_nodes(out: &mut Printer<impl Write>, nodes: &Nodes, roster: &Roster) -> 
         let is_unique = nodes.nodes.iter().filter(|other| other.name == node.name).count() == 1;
         let id = if is_unique { String::new() } else { format!(" {}", node.id) };
         let remark = if node.is_asked { format!("{id} (this node)") } else { id };
-        let is_unreachable = node.state == NodeState::Member && !node.is_heard;
+        let is_unreachable = node.state == NodeState::Member && !node.is_reachable;
         let state = if is_unreachable { "unreachable" } else { state_words(node.state).1 };
         row(&escape(node.name.as_bytes()), &remark, state, roster.versions.get(&node.id), addresses(node))
     };
@@ -194,7 +194,7 @@ pub(super) fn show_disk(out: &mut Printer<impl Write>, status: &DiskStatus) -> i
 }
 
 fn show_disk_nodes(out: &mut Printer<impl Write>, status: &DiskStatus, survey: &Survey) -> io::Result<()> {
-    show_sharing(out, status.nodes.iter().any(|node| node.is_live() && node.descriptor.is_sole))?;
+    show_sharing(out, status.nodes.iter().any(|node| node.is_live() && node.descriptor.is_single_node))?;
     out.field_if("epoch", out.is_json().then(|| survey.epoch().map_or(0, |epoch| epoch.number)))?;
     out.field_if("lease_ms", survey.epoch().map(|epoch| epoch.lease.as_ms()))?;
     out.table("nodes", &[("name", 16), ("id", 6), ("state", 10), ("heartbeat", 9), ("version", 7), ("addresses", 0)])?;
@@ -275,7 +275,7 @@ mod tests {
             state: NodeState::Member,
             journal: None,
             silent_ms: 0,
-            is_heard: true,
+            is_reachable: true,
             is_asked,
         };
         Nodes {
@@ -284,7 +284,7 @@ mod tests {
             lease_ms: 2500,
             has_lease: true,
             frozen_by: None,
-            is_sole: false,
+            is_single_node: false,
             fencing: Vec::new(),
         }
     }
@@ -310,15 +310,15 @@ mod tests {
         let peer = |state| changed(|nodes| nodes.nodes[1].state = state);
         for (report, line) in [
             (changed(|_| ()), "HEALTHY, 2 nodes"),
-            (changed(|nodes| nodes.is_sole = true), "HEALTHY, single-node mode"),
+            (changed(|nodes| nodes.is_single_node = true), "HEALTHY, single-node mode"),
             (Ok(None), "HEALTHY, single-node mode"),
             (peer(NodeState::Evicted), "DEGRADED, node b is being fenced"),
             (peer(NodeState::Recovering), "DEGRADED, node b is being recovered"),
-            (peer(NodeState::Frozen), "DEGRADED, node b is suspended"),
-            (peer(NodeState::Doubtful), "BLOCKED, node b failed and cannot be fenced"),
-            (changed(|nodes| nodes.nodes[1].is_heard = false), "DEGRADED, node b is unreachable"),
+            (peer(NodeState::Suspended), "DEGRADED, node b is suspended"),
+            (peer(NodeState::Unfenced), "BLOCKED, node b failed and cannot be fenced"),
+            (changed(|nodes| nodes.nodes[1].is_reachable = false), "DEGRADED, node b is unreachable"),
             (
-                changed(|nodes| (nodes.nodes[1].is_heard, nodes.nodes[1].silent_ms) = (false, 1000)),
+                changed(|nodes| (nodes.nodes[1].is_reachable, nodes.nodes[1].silent_ms) = (false, 1000)),
                 "DEGRADED, node b is not responding",
             ),
             (changed(|nodes| nodes.frozen_by = Some("b".to_owned())), "FROZEN, node b ran lunfs freeze"),
@@ -334,7 +334,7 @@ mod tests {
 
     #[test]
     fn a_lost_lease_is_suspended_in_text_and_keeps_its_json_state() {
-        let report = changed(|nodes| (nodes.has_lease, nodes.nodes[0].state) = (false, NodeState::Frozen));
+        let report = changed(|nodes| (nodes.has_lease, nodes.nodes[0].state) = (false, NodeState::Suspended));
         let text = printed(false, &report);
         assert!(text.contains("suspended") && !text.to_lowercase().contains("frozen"), "{text}");
         let json: Value = serde_json::from_str(&printed(true, &report)).unwrap();
@@ -347,7 +347,7 @@ mod tests {
     fn the_evict_command_names_the_node_unambiguously() {
         let unfenced = |name: &str| {
             let change = |nodes: &mut Nodes| {
-                (nodes.nodes[1].name, nodes.nodes[1].state) = (name.to_owned(), NodeState::Doubtful);
+                (nodes.nodes[1].name, nodes.nodes[1].state) = (name.to_owned(), NodeState::Unfenced);
             };
             printed(false, &changed(change))
         };

@@ -108,7 +108,7 @@ impl Engine {
     /// Whether this member can confirm the end of an earlier node of its machine, and no epoch records that yet.
     #[must_use]
     pub fn is_confirming_predecessor(&self, now: Tick) -> bool {
-        let own = &self.config.person.host;
+        let own = &self.config.descriptor.host;
         let is_local = |node: NodeId| {
             self.view.descriptor_of(node).is_some_and(|peer| peer.host.same_boot(own) || peer.host.rebooted(own))
         };
@@ -128,7 +128,7 @@ impl Engine {
     /// agent cannot tell it from this node. An agent affects more than this disk, so it is not used against a node that
     /// may be on another disk, or against a machine that has rebooted.
     pub(crate) fn fence_methods(&self, node: NodeId, peer: &NodeDescriptor) -> Vec<FenceMethodKind> {
-        let own = &self.config.person;
+        let own = &self.config.descriptor;
         // An earlier incarnation of this process.
         if own.host == peer.host && !mutant!(PredecessorFenced) {
             return Vec::new();
@@ -206,7 +206,7 @@ impl Engine {
                 continue;
             }
             self.fencing.attempts.entry(victim).or_default().in_flight = Some(method);
-            self.out.push_back(Output::Fence { victim, rung: method, person: descriptor });
+            self.out.push_back(Output::Fence { victim, method, descriptor });
         }
     }
 

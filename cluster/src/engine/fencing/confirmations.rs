@@ -87,12 +87,12 @@ impl Engine {
             .view
             .join_requests()
             .filter_map(move |(_, view)| view.live(&self.view, within))
-            .map(|request| &request.person);
+            .map(|request| &request.descriptor);
         let members = self.epoch.members.iter().filter_map(move |node| {
             let is_advancing = self.view.slot(node.slot)?.has_advanced() && self.view.unchanged_for(node.slot) < within;
-            self.view.heartbeat_of(*node).filter(|_| is_advancing).map(|heartbeat| &heartbeat.person)
+            self.view.heartbeat_of(*node).filter(|_| is_advancing).map(|heartbeat| &heartbeat.descriptor)
         });
-        std::iter::once(&self.config.person).chain(joining).chain(members)
+        std::iter::once(&self.config.descriptor).chain(joining).chain(members)
     }
 
     /// The confirmation that `node` has stopped writing, if one exists without a fencing action.
@@ -112,13 +112,13 @@ impl Engine {
         let register = self.view.slot(node.slot).and_then(|view| view.register.as_ref().ok());
         let is_unsigned = register.is_some_and(|record| record.nonce != node.nonce);
         let heartbeat = self.view.heartbeat_of(node);
-        if is_unsigned && heartbeat.is_none_or(|heartbeat| heartbeat.state != State::Founding) {
+        if is_unsigned && heartbeat.is_none_or(|heartbeat| heartbeat.state != State::Bootstrapping) {
             return Some(FencingConfirmation::NeverStarted);
         }
         match heartbeat.map(|heartbeat| heartbeat.state) {
             Some(State::Clean | State::Drained) => return Some(FencingConfirmation::Drained),
             Some(State::DrainedInDoubt) => return Some(FencingConfirmation::DrainedInDoubt),
-            Some(State::Founding | State::Member | State::Frozen) | None => {}
+            Some(State::Bootstrapping | State::Member | State::Suspended) | None => {}
         }
         // Its heartbeats go on if the disk returns, so its slot must not be reused yet.
         if self.has_reported_stop(node, now) {
@@ -230,7 +230,9 @@ impl Engine {
     /// The possible writers that belong to an earlier boot of this machine.
     pub(crate) fn ended_by_reboot(&self, now: Tick) -> Vec<EndedByReboot> {
         let has_ended = |node: &NodeId| {
-            self.view.descriptor_of(*node).is_some_and(|descriptor| descriptor.host.rebooted(&self.config.person.host))
+            self.view
+                .descriptor_of(*node)
+                .is_some_and(|descriptor| descriptor.host.rebooted(&self.config.descriptor.host))
                 && self.has_rebooted(*node, now)
                 && !self.may_be_alive(node.slot, now)
         };

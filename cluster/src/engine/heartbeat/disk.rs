@@ -200,14 +200,14 @@ impl Engine {
                 self.read_all(now);
             }
             Phase::Joining { sector: Some(sector) } => self.write_join_request(sector, self.leaving.is_some(), now),
-            Phase::Bootstrapping { node, .. } => self.write_heartbeat(node, State::Founding, now),
+            Phase::Bootstrapping { node, .. } => self.write_heartbeat(node, State::Bootstrapping, now),
             Phase::Member { node } => {
                 // A member withdraws its join request first, or a peer that reads the old request could admit it again
                 // later.
                 if let Some(sector) = self.request_to_withdraw.filter(|_| !mutant!(OldJoinRequestAdmitted)) {
                     return self.write_join_request(sector, true, now);
                 }
-                let state = if self.is_suspended { State::Frozen } else { State::Member };
+                let state = if self.is_suspended { State::Suspended } else { State::Member };
                 self.write_heartbeat(node, state, now);
             }
             Phase::Finishing { node, clean } => {
@@ -241,12 +241,12 @@ impl Engine {
         let request = JoinRequest {
             nonce: self.nonce,
             sequence: self.heartbeat.sequence,
-            hears: self.reachable_members(now),
+            reachable: self.reachable_members(now),
             latency: self.heartbeat.latency,
             withdrawn,
             drained,
             in_doubt,
-            person: self.config.person.clone(),
+            descriptor: self.config.descriptor.clone(),
         };
         let offset = self.config.layout.join_request(sector);
         let ended = self.ended_by_reboot(now);
@@ -265,10 +265,10 @@ impl Engine {
             sequence: self.heartbeat.sequence,
             state,
             lease: self.heartbeat.lease,
-            hears: self.recent_senders(now),
+            reachable: self.recent_senders(now),
             epoch: self.epoch.number,
             latency: self.heartbeat.latency,
-            person: self.config.person.clone(),
+            descriptor: self.config.descriptor.clone(),
         };
         let offset = self.config.layout.slot(node.slot);
         let tolerance = self.prepare_tolerance();
@@ -389,7 +389,7 @@ impl Engine {
                 self.heartbeat.postpone(until);
             }
             (Ok(()), Phase::Joining { .. }) => {
-                self.send_to_members(Message::Look);
+                self.send_to_members(Message::ReadArea);
                 self.read_all(now);
             }
             (Ok(()), Phase::Bootstrapping { .. }) => self.read_all(now),
@@ -466,7 +466,7 @@ impl Engine {
     fn renew_lease(&mut self, node: NodeId, took: Span, now: Tick) {
         match self.view.slot(node.slot).map(|view| &view.heartbeat) {
             // Peers conclude from a bootstrap heartbeat that its node has never had a lease.
-            Some(Ok(heartbeat)) if heartbeat.nonce == self.nonce && heartbeat.state == State::Founding => return,
+            Some(Ok(heartbeat)) if heartbeat.nonce == self.nonce && heartbeat.state == State::Bootstrapping => return,
             Some(Ok(heartbeat)) if heartbeat.nonce == self.nonce => self.paxos.allow_signing(),
             // A late write of a previous owner, which the next heartbeat overwrites.
             Some(Ok(heartbeat)) if heartbeat.generation < node.generation => return,
@@ -496,7 +496,7 @@ impl Engine {
         self.pet_until =
             if mutant!(SlowHeartbeatRenews) { until } else { self.heartbeat.began.after(limits.ack_slack()) };
         // This precedes the opening of the lease gate: peers rely on an armed watchdog whenever the gate is open.
-        if self.config.person.watchdog > Span(0) {
+        if self.config.descriptor.watchdog > Span(0) {
             self.out.push_back(Output::PetWatchdog);
         }
         self.report_lease(lease.gate_guard());
@@ -506,7 +506,7 @@ impl Engine {
                 // The disk may have stalled for the peers too, and their heartbeats may resume slightly later.
                 self.view.restart_observation(now);
                 self.record_own("node_resumed", "resumed: its lease was renewed");
-                self.out.push_back(Output::Thawed);
+                self.out.push_back(Output::Resumed);
             } else {
                 self.is_joined = true;
                 self.record_joined(node);

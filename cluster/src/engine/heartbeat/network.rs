@@ -31,7 +31,7 @@ impl Engine {
                     self.heartbeat.schedule_by(now);
                 }
             }
-            Message::Look => {
+            Message::ReadArea => {
                 self.interrupt_steady_reads(now);
                 self.heartbeat.schedule_by(now);
             }
@@ -109,8 +109,8 @@ impl Engine {
 
     /// Tells the members and the joining nodes to read the cluster area.
     pub(crate) fn announce_change(&mut self) {
-        self.send_to_members(Message::Look);
-        self.send_to_joining_nodes(Message::Look);
+        self.send_to_members(Message::ReadArea);
+        self.send_to_joining_nodes(Message::ReadArea);
     }
 
     fn send_to_joining_nodes(&mut self, message: Message) {
@@ -137,6 +137,6 @@ impl Engine {
 
     /// Replaces the addresses in the following heartbeats and join requests.
     pub fn publish(&mut self, addresses: Vec<std::net::SocketAddrV6>) {
-        self.config.person.addresses = addresses;
+        self.config.descriptor.addresses = addresses;
     }
 }

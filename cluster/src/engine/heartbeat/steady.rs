@@ -160,7 +160,7 @@ impl Engine {
             || self.proposal.is_pending();
         let is_member_healthy = |node: &NodeId| {
             self.view.heartbeat_of(*node).is_some_and(|heartbeat| {
-                let senders = if *node == me { self.recent_senders(now) } else { heartbeat.hears };
+                let senders = if *node == me { self.recent_senders(now) } else { heartbeat.reachable };
                 slots.without(senders).iter().all(|slot| slot == node.slot)
                     && heartbeat.state == State::Member
                     && self.view.unchanged_for(node.slot) < times.gap()

@@ -39,7 +39,7 @@ pub(crate) struct SlotView {
     advances: u32,
     /// When the heartbeat was last seen to change. A restart of the observation keeps this.
     advanced_at: Option<Tick>,
-    /// Since when the heartbeats have said that the node is suspended ([`State::Frozen`]).
+    /// Since when the heartbeats have said that the node is suspended ([`State::Suspended`]).
     suspended_since: Option<Tick>,
 }
 
@@ -277,9 +277,10 @@ impl AreaView {
         let heartbeats = self.slots.values().filter_map(|view| view.heartbeat.as_ref().ok());
         let join_requests = self.join_requests.iter().filter_map(|view| view.request.as_ref().ok());
         let heartbeat =
-            heartbeats.filter(|heartbeat| heartbeat.nonce == nonce).map(|heartbeat| &heartbeat.person).next();
-        heartbeat
-            .or_else(|| join_requests.filter(|request| request.nonce == nonce).map(|request| &request.person).next())
+            heartbeats.filter(|heartbeat| heartbeat.nonce == nonce).map(|heartbeat| &heartbeat.descriptor).next();
+        heartbeat.or_else(|| {
+            join_requests.filter(|request| request.nonce == nonce).map(|request| &request.descriptor).next()
+        })
     }
 
     /// The version in the last heartbeat of exactly this incarnation, or else in its join request.
@@ -312,7 +313,7 @@ impl AreaView {
     pub(crate) fn descriptor_of(&self, node: NodeId) -> Option<&NodeDescriptor> {
         let register = self.slot(node.slot)?.register.as_ref().ok();
         let signed = register.filter(|record| record.nonce == node.nonce);
-        self.heartbeat_of(node).map(|heartbeat| &heartbeat.person).or(signed.map(|record| &record.person))
+        self.heartbeat_of(node).map(|heartbeat| &heartbeat.descriptor).or(signed.map(|record| &record.descriptor))
     }
 
     /// How long the heartbeat of a slot is known to have been unchanged, up to the start of its last read.
@@ -355,7 +356,7 @@ impl AreaView {
 }
 
 fn is_suspended(heartbeat: &Result<Heartbeat, Flaw>) -> bool {
-    matches!(heartbeat, Ok(heartbeat) if heartbeat.state == State::Frozen)
+    matches!(heartbeat, Ok(heartbeat) if heartbeat.state == State::Suspended)
 }
 
 /// The heartbeat sector of a slot.

@@ -146,14 +146,14 @@ impl Engine {
         if self.has_reported_conflict {
             return;
         }
-        let own = &self.config.person;
+        let own = &self.config.descriptor;
         let members = self
             .view
             .slots()
             .filter(|(_, view)| view.has_advanced())
             .filter_map(|(_, view)| view.heartbeat.as_ref().ok())
-            .filter(|heartbeat| matches!(heartbeat.state, State::Member | State::Frozen));
-        let descriptors: Vec<&NodeDescriptor> = members.map(|heartbeat| &heartbeat.person).collect();
+            .filter(|heartbeat| matches!(heartbeat.state, State::Member | State::Suspended));
+        let descriptors: Vec<&NodeDescriptor> = members.map(|heartbeat| &heartbeat.descriptor).collect();
         let named = |matches: &dyn Fn(&NodeDescriptor) -> bool| -> Vec<String> {
             descriptors
                 .iter()
@@ -161,7 +161,7 @@ impl Engine {
                 .map(|descriptor| descriptor.name.clone())
                 .collect()
         };
-        let by = named(&|descriptor| own.is_sole || descriptor.is_sole);
+        let by = named(&|descriptor| own.is_single_node || descriptor.is_single_node);
         let beside = named(&|descriptor| own.cannot_share_with(descriptor));
         let of = named(&|descriptor| Protocols::in_common([own.protocols, descriptor.protocols]).is_none());
         let output = if !by.is_empty() {
@@ -192,11 +192,11 @@ impl Engine {
     pub(crate) fn query_same_host_exits(&mut self, nodes: &[NodeId]) {
         for node in nodes {
             let Some(descriptor) = self.view.descriptor_of(*node).cloned() else { continue };
-            if self.config.person.host.same_boot(&descriptor.host)
+            if self.config.descriptor.host.same_boot(&descriptor.host)
                 && !mutant!(SameHostExitsNotReported)
                 && self.incarnations.watch(*node)
             {
-                self.out.push_back(Output::AskGone { node: *node, person: descriptor });
+                self.out.push_back(Output::AskGone { node: *node, descriptor });
             }
         }
     }
@@ -224,7 +224,7 @@ impl Engine {
         }
         let rival = |slot: SlotNo| {
             let Some(Ok(heartbeat)) = self.view.slot(slot).map(|view| &view.heartbeat) else { return false };
-            let yields = heartbeat.state == State::Founding && heartbeat.nonce > self.nonce;
+            let yields = heartbeat.state == State::Bootstrapping && heartbeat.nonce > self.nonce;
             slot != node.slot && self.may_be_alive(slot, now) && !yields
         };
         if self.leaving.is_some() || self.config.layout.all_slots().any(rival) {
@@ -291,5 +291,5 @@ impl Engine {
 
 /// Whether a node whose heartbeat has this state may have a lease, or get one.
 pub(crate) const fn may_hold_lease(state: State) -> bool {
-    matches!(state, State::Founding | State::Member | State::Frozen)
+    matches!(state, State::Bootstrapping | State::Member | State::Suspended)
 }

@@ -85,7 +85,8 @@ impl Engine {
         let mut joining = linked.filter_map(|(_, view)| view.live(&self.view, self.times().disk_silent()));
         self.lacks_link()
             && alive.len() == 1
-            && joining.any(|it| !it.person.is_sole && it.nonce != self.nonce && !self.is_reachable(it.nonce, now))
+            && joining
+                .any(|it| !it.descriptor.is_single_node && it.nonce != self.nonce && !self.is_reachable(it.nonce, now))
     }
 
     fn tie_break_of(&self, slot: SlotNo, me: NodeId) -> TieBreakFlags {
@@ -100,7 +101,7 @@ impl Engine {
         let new: SlotSet = self.member_since.iter().filter(is_new).map(|(node, _)| node.slot).collect();
         let senders_of = |slot: SlotNo| match heartbeat(slot) {
             _ if slot == me.slot => SlotSet(self.recent_senders(now).0 | new.0),
-            Some(heartbeat) if !new.contains(slot) => SlotSet(heartbeat.hears.0 | new.0),
+            Some(heartbeat) if !new.contains(slot) => SlotSet(heartbeat.reachable.0 | new.0),
             _ => alive,
         };
         let stays = |slot: &SlotNo| {
@@ -120,7 +121,7 @@ impl Engine {
         let mut slots: Vec<SlotNo> = members.iter().collect();
         if slots.iter().all(|slot| self.tie_break_of(*slot, me).orders_by_machine) {
             let descriptor = |slot: SlotNo| match self.epoch.member(slot)? {
-                node if node == me => Some(&self.config.person),
+                node if node == me => Some(&self.config.descriptor),
                 node => self.view.descriptor_of(node),
             };
             slots.sort_by_key(|slot| descriptor(*slot).map(|descriptor| descriptor.host.machine));

@@ -158,7 +158,7 @@ impl Engine {
         }
         // Peers read the register's descriptor if the heartbeat is torn, so it must not promise a removed watchdog.
         let is_outdated =
-            self.paxos.own_record.as_ref().is_some_and(|it| it.person.watchdog != self.config.person.watchdog)
+            self.paxos.own_record.as_ref().is_some_and(|it| it.descriptor.watchdog != self.config.descriptor.watchdog)
                 && !mutant!(RemovedWatchdogAnnounced);
         if (self.paxos.signed_at.is_none() || is_outdated) && matches!(self.phase, Phase::Member { .. }) {
             if !self.paxos.has_heartbeat || mutant!(NotSigned) {
@@ -216,7 +216,8 @@ impl Engine {
         if !self.may_vote(now) {
             return self.back_off(now);
         }
-        let record = RegisterRecord { sequence, nonce: self.nonce, person: self.config.person.clone(), paxos, decided };
+        let record =
+            RegisterRecord { sequence, nonce: self.nonce, descriptor: self.config.descriptor.clone(), paxos, decided };
         let copy = if mutant!(OneCopyOfTheRegister) { 0 } else { record.copy() };
         let offset = self.config.layout.register(slot, copy);
         let token = self.request_write(offset, record.encode(&self.config.seal, offset));

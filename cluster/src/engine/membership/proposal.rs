@@ -67,7 +67,7 @@ impl Engine {
     /// host, so in that case only the members there take turns.
     fn proposal_delay(&self) -> Span {
         let Phase::Member { node: me } = self.phase else { return Span(u64::MAX) };
-        let host = self.config.person.host;
+        let host = self.config.descriptor.host;
         let is_same_host = |slot: &SlotNo| {
             let descriptor = self.epoch.member(*slot).and_then(|node| self.view.descriptor_of(node));
             *slot == me.slot || descriptor.is_some_and(|descriptor| descriptor.host.same_boot(&host))
@@ -162,7 +162,10 @@ impl Engine {
                 // A node is not suspected yet while this node or a live peer receives its datagrams.
                 let reaches_peer = members.iter().filter(|other| **other != node && **other != me).any(|other| {
                     self.view.unchanged_for(other.slot) < times.disk_silent()
-                        && self.view.heartbeat_of(*other).is_some_and(|heartbeat| heartbeat.hears.contains(node.slot))
+                        && self
+                            .view
+                            .heartbeat_of(*other)
+                            .is_some_and(|heartbeat| heartbeat.reachable.contains(node.slot))
                 });
                 if dead_at.is_none() && !senders.contains(node.slot) && !reaches_peer {
                     suspects.push(node);
@@ -183,7 +186,7 @@ impl Engine {
             let known = self.epoch.member(slot).is_some() || self.epoch.victim(slot).is_some();
             // A generation that an epoch has recorded is dealt with; its journal must not be recovered a second time.
             let settled = heartbeat.generation <= self.epoch.generation(slot) && !mutant!(RecoveredTwice);
-            let open = matches!(heartbeat.state, State::Founding | State::Member | State::Frozen);
+            let open = matches!(heartbeat.state, State::Bootstrapping | State::Member | State::Suspended);
             let is_overdue = self.view.unchanged_for(slot) >= heartbeat.lease.times().single_evidence();
             (!known && !settled && open && is_overdue).then_some(NodeId {
                 slot,
@@ -214,7 +217,7 @@ impl Engine {
     /// journal to recover: an epoch only has to record its generation.
     fn is_bootstrapping_node(&self, node: NodeId) -> bool {
         !self.epoch.has(node)
-            && self.view.heartbeat_of(node).is_some_and(|heartbeat| heartbeat.state == State::Founding)
+            && self.view.heartbeat_of(node).is_some_and(|heartbeat| heartbeat.state == State::Bootstrapping)
     }
 
     /// The joining nodes that may be admitted, with the slots to assign to them.
@@ -232,25 +235,25 @@ impl Engine {
         let mut free = None;
         let mut admissions: Vec<NodeId> = Vec::new();
         let others = self.epoch.members.iter().filter_map(|node| self.view.descriptor_of(*node));
-        let mut members: Vec<&NodeDescriptor> = others.chain([&self.config.person]).collect();
+        let mut members: Vec<&NodeDescriptor> = others.chain([&self.config.descriptor]).collect();
         for (_, view) in self.view.join_requests() {
             let Some(request) = view.live(&self.view, times.disk_silent()) else { continue };
             let known = self.epoch.member_by_nonce(request.nonce).is_some()
                 || self.epoch.victims.iter().any(|victim| victim.node.nonce == request.nonce)
                 || admissions.iter().any(|node| node.nonce == request.nonce)
                 || (self.view.has_signed(request.nonce) && !mutant!(OldJoinRequestAdmitted));
-            let fits = staying.without(request.hears).is_empty() && request.latency <= times.ack_slack();
-            let is_sole = request.person.is_sole || self.config.person.is_sole;
-            if known || !fits || is_sole || admissions.len() >= capacity {
+            let fits = staying.without(request.reachable).is_empty() && request.latency <= times.ack_slack();
+            let is_single_node = request.descriptor.is_single_node || self.config.descriptor.is_single_node;
+            if known || !fits || is_single_node || admissions.len() >= capacity {
                 continue;
             }
-            let protocols = members.iter().map(|member| member.protocols).chain([request.person.protocols]);
+            let protocols = members.iter().map(|member| member.protocols).chain([request.descriptor.protocols]);
             if Protocols::in_common(protocols).is_none()
-                || members.iter().any(|member| member.cannot_share_with(&request.person))
+                || members.iter().any(|member| member.cannot_share_with(&request.descriptor))
             {
                 continue;
             }
-            members.push(&request.person);
+            members.push(&request.descriptor);
             let free = free.get_or_insert_with(|| self.slots_for_joining_nodes(now).into_iter());
             let Some(slot) = free.next() else { break };
             if let Some(generation) = self.next_generation(slot) {

@@ -3,7 +3,7 @@
 //! The *successor* joins without declaring its predecessor drained, so the predecessor's locks stay reserved while the
 //! lock manager reclaims them. It then proposes the fencing confirmation `Drained` itself, with itself as the
 //! recoverer. That epoch decides the race with any other confirmation: `Output::Recover` for the predecessor means that
-//! the node has resumed, and a second `Output::Expelled` that it has not.
+//! the node has resumed, and a second `Output::Evicted` that it has not.
 
 use crate::area::descriptor::{Fences, NodeDescriptor};
 use crate::engine::io::{MembershipLossReason, Output};
@@ -30,7 +30,7 @@ pub(crate) enum Resume {
 }
 
 impl Engine {
-    /// After `Expelled`: whether [`StallInput::Resume`](super::stall::StallInput::Resume) may be given instead of
+    /// After `Evicted`: whether [`StallInput::Resume`](super::stall::StallInput::Resume) may be given instead of
     /// `Drained`.
     #[must_use]
     pub fn may_resume(&self) -> bool {
@@ -74,7 +74,7 @@ impl Engine {
         let is_idle =
             self.is_joined && self.leaving.is_none() && self.recovering.is_empty() && self.resume == Resume::None;
         self.lose_membership(MembershipLossReason::Evicted);
-        if self.stall.is_enabled && is_idle && is_unfenced && was_stalled && !self.config.person.is_sole {
+        if self.stall.is_enabled && is_idle && is_unfenced && was_stalled && !self.config.descriptor.is_single_node {
             self.resume = Resume::Offered;
         }
     }
@@ -102,7 +102,7 @@ impl Engine {
             return self.lose_membership(MembershipLossReason::Evicted);
         }
         self.resume = Resume::Failed { predecessor };
-        self.out.push_back(Output::Expelled { node: predecessor, reason: MembershipLossReason::Evicted });
+        self.out.push_back(Output::Evicted { node: predecessor, reason: MembershipLossReason::Evicted });
     }
 
     /// Fails the attempt, if there is one, because the successor has lost its membership too.
@@ -141,7 +141,7 @@ impl Engine {
     /// Whether a failure of this node may leave it unfenced for long.
     #[must_use]
     pub fn may_stay_unfenced(&self) -> bool {
-        let own = &self.config.person;
+        let own = &self.config.descriptor;
         let is_remote = |node: &NodeId| {
             let is_local =
                 |peer: &NodeDescriptor| peer.host.same_boot(&own.host) && peer.host.namespaces == own.host.namespaces;

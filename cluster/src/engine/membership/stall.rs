@@ -153,7 +153,7 @@ impl Engine {
             StallInput::Received { from, probe } => self.probe_received(from, probe, now),
             StallInput::FencingChanged { has_agent, trusts_silence, watchdog } => {
                 self.announce(Fences::AGENT, has_agent);
-                self.config.person.watchdog = watchdog;
+                self.config.descriptor.watchdog = watchdog;
                 self.config.has_agent = has_agent;
                 self.config.trusts_silence = trusts_silence;
             }
@@ -163,7 +163,7 @@ impl Engine {
 
     /// Adds `fences` to the following heartbeats, or removes them.
     pub const fn announce(&mut self, fences: Fences, is_set: bool) {
-        let own = &mut self.config.person.fences.0;
+        let own = &mut self.config.descriptor.fences.0;
         *own = if is_set { *own | fences.0 } else { *own & !fences.0 };
     }
 

@@ -230,7 +230,7 @@ impl Engine {
     /// The name that a node has published, without control characters.
     pub(crate) fn name_of(&self, node: NodeId) -> Option<String> {
         let read = || self.view.descriptor_of(node).or_else(|| self.view.descriptor(node.nonce));
-        let descriptor = if node.nonce == self.nonce { &self.config.person } else { read()? };
+        let descriptor = if node.nonce == self.nonce { &self.config.descriptor } else { read()? };
         Some(descriptor.name.replace(char::is_control, "")).filter(|name| !name.is_empty())
     }
 
@@ -249,14 +249,14 @@ impl Engine {
             Phase::Member { node } | Phase::Bootstrapping { node, .. } | Phase::Finishing { node, .. } => {
                 self.label(node)
             }
-            _ => self.config.person.name.replace(char::is_control, ""),
+            _ => self.config.descriptor.name.replace(char::is_control, ""),
         }
     }
 
     /// Records something that this node did: "node NAME `predicate`".
     pub(crate) fn record_own(&mut self, kind: &str, predicate: &str) {
         let text = format!("node {} {predicate}", self.own_label());
-        self.record_notice(Notice::new(kind, &self.config.person.name, &text));
+        self.record_notice(Notice::new(kind, &self.config.descriptor.name, &text));
     }
 
     /// The same for something that this node did to `peer`.

@@ -33,15 +33,15 @@ pub struct PeerStatus {
     /// The incarnation.
     pub node: NodeId,
     /// Its node descriptor.
-    pub person: NodeDescriptor,
+    pub descriptor: NodeDescriptor,
     /// Its role in the current epoch.
     pub part: MembershipRole,
     /// It is suspended: it has no lease, so its filesystem I/O is blocked.
-    pub is_frozen: bool,
+    pub is_suspended: bool,
     /// How long its disk heartbeat has been seen unchanged.
-    pub silent: Span,
+    pub heartbeat_age: Span,
     /// Its datagrams reach this node. Always true for this node itself.
-    pub is_heard: bool,
+    pub is_reachable: bool,
 }
 
 impl Engine {
@@ -50,12 +50,17 @@ impl Engine {
     pub fn present(&self) -> Vec<PresentNode> {
         let describe = |node: NodeId| {
             let (descriptor, version) = if node.nonce == self.nonce {
-                (Some(&self.config.person), Some(LunfsVersion::own()))
+                (Some(&self.config.descriptor), Some(LunfsVersion::own()))
             } else {
                 (self.view.descriptor_of(node).or_else(|| self.view.descriptor(node.nonce)), self.view.version_of(node))
             };
             let name = descriptor.map(|descriptor| descriptor.name.clone()).unwrap_or_default();
-            PresentNode { node, name, version, is_sole: descriptor.is_some_and(|descriptor| descriptor.is_sole) }
+            PresentNode {
+                node,
+                name,
+                version,
+                is_single_node: descriptor.is_some_and(|descriptor| descriptor.is_single_node),
+            }
         };
         let victims = self.epoch.victims.iter().map(|victim| victim.node);
         self.epoch.members.iter().copied().chain(victims).map(describe).collect()
@@ -107,22 +112,22 @@ impl Engine {
                 let state = self.view.heartbeat_of(node).map(|heartbeat| heartbeat.state);
                 // A node that has just been admitted has its descriptor only in its join request.
                 let read = || self.view.descriptor_of(node).or_else(|| self.view.descriptor(node.nonce));
-                let descriptor = if is_self { Some(&self.config.person) } else { read() };
+                let descriptor = if is_self { Some(&self.config.descriptor) } else { read() };
                 PeerStatus {
                     node,
-                    person: descriptor.cloned().unwrap_or_default(),
+                    descriptor: descriptor.cloned().unwrap_or_default(),
                     part: role,
-                    is_frozen: if is_self {
+                    is_suspended: if is_self {
                         self.is_suspended
                     } else {
-                        state == Some(State::Frozen) && !may_be_new(node)
+                        state == Some(State::Suspended) && !may_be_new(node)
                     },
-                    silent: if is_self {
+                    heartbeat_age: if is_self {
                         now.since(self.heartbeat.began())
                     } else {
                         self.view.unchanged_for(node.slot)
                     },
-                    is_heard: is_self || senders.contains(node.slot),
+                    is_reachable: is_self || senders.contains(node.slot),
                 }
             })
             .collect();

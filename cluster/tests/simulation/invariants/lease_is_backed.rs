@@ -15,7 +15,7 @@ pub struct LastHeartbeat {
 impl LastHeartbeat {
     /// `None` unless `sector` is a heartbeat. The record's kind is in the seal, and its lease at a fixed offset.
     pub fn of(submitted: Tick, sector: &[u8]) -> Option<Self> {
-        let is_heartbeat = sector.len() == 4096 && u16::from_be_bytes([sector[4], sector[5]]) == Kind::Beat as u16;
+        let is_heartbeat = sector.len() == 4096 && u16::from_be_bytes([sector[4], sector[5]]) == Kind::Heartbeat as u16;
         let lease = Lease::from_ms(u32::from_be_bytes(sector[100..104].try_into().unwrap()));
         lease.filter(|_| is_heartbeat).map(|lease| Self { submitted, times: lease.times() })
     }

@@ -110,20 +110,22 @@ impl Lockspace {
             Master::Lost => None,
         };
         match to {
-            Some(to) if to != self.me => self.send(to, &Message::Look { asker: self.me, glimpse, name, holders }),
-            Some(_) => self.on_look(self.me, self.me, glimpse, query),
+            Some(to) if to != self.me => {
+                self.send(to, &Message::Glimpse { requester: self.me, glimpse, name, holders })
+            }
+            Some(_) => self.on_glimpse(self.me, self.me, glimpse, query),
             None => self.reply_to_glimpse(self.me, glimpse, None),
         }
     }
 
     /// Handles a glimpse. The master replies or asks the holder; the directory node forwards it to the master.
-    pub(crate) fn on_look(&mut self, from: NodeId, requester: NodeId, glimpse: GlimpseId, query: GlimpseQuery) {
+    pub(crate) fn on_glimpse(&mut self, from: NodeId, requester: NodeId, glimpse: GlimpseId, query: GlimpseQuery) {
         let GlimpseQuery { name, holders } = query;
         let mastered = self.table.find(name).filter(|index| self.masters(*index));
         let Some(index) = mastered else {
             let master = self.directory.master_of(name).filter(|master| from == requester && *master != requester.slot);
             match master.and_then(|master| self.peers.in_slot(master)) {
-                Some(master) => self.send(master, &Message::Look { asker: requester, glimpse, name, holders }),
+                Some(master) => self.send(master, &Message::Glimpse { requester, glimpse, name, holders }),
                 // The resource has no locks, or its master is not known here.
                 None => self.reply_to_glimpse(requester, glimpse, None),
             }
@@ -149,8 +151,8 @@ impl Lockspace {
         match setter.filter(|_| !mutant!(HolderNotAsked)).map(|(_, lock)| (lock.owner, lock.id)) {
             // The requester has acquired the lock since it sent the glimpse, and would wait for itself.
             Some((owner, _)) if owner == requester.slot => self.reply_to_glimpse(requester, glimpse, None),
-            Some((owner, lock)) if owner == self.me.slot => self.on_show(requester, glimpse, lock),
-            Some((owner, lock)) => self.send_slot(owner, &Message::Show { asker: requester, glimpse, lock }),
+            Some((owner, lock)) if owner == self.me.slot => self.on_glimpse_callback(requester, glimpse, lock),
+            Some((owner, lock)) => self.send_slot(owner, &Message::GlimpseCallback { requester, glimpse, lock }),
             None => {
                 let value = valid_value(self.table.resource(index));
                 self.reply_to_glimpse(requester, glimpse, value);
@@ -159,13 +161,13 @@ impl Lockspace {
     }
 
     /// Handles a glimpse of an LVB that the master expects `lock` of this node to be able to change.
-    pub(crate) fn on_show(&mut self, requester: NodeId, glimpse: GlimpseId, lock: LockId) {
+    pub(crate) fn on_glimpse_callback(&mut self, requester: NodeId, glimpse: GlimpseId, lock: LockId) {
         let known = self.table.find_lock(self.me.slot, lock).and_then(|index| self.table.lock(index));
         let resource = known.and_then(|lock| self.table.resource(lock.resource));
         if self.held(lock).is_some_and(|held| held.sets_value()) {
-            self.outputs.push_back(Output::Show { asker: requester, glimpse, lock });
+            self.outputs.push_back(Output::GlimpseCallback { requester, glimpse, lock });
         } else {
-            // The lock is demoted. The master did not know that when it sent `Show`, so no other node had held it by
+            // The lock is demoted. The master did not know that when it sent `GlimpseCallback`, so no other node had held it by
             // then.
             let value = valid_value(resource);
             self.reply_to_glimpse(requester, glimpse, value);
@@ -189,13 +191,13 @@ impl Lockspace {
     /// Sends the reply to a glimpse, or delivers it locally.
     fn reply_to_glimpse(&mut self, requester: NodeId, glimpse: GlimpseId, value: Option<Arc<[u8]>>) {
         if requester == self.me {
-            self.on_seen(glimpse, value);
+            self.on_glimpse_reply(glimpse, value);
         } else {
-            self.send(requester, &Message::Seen { glimpse, value });
+            self.send(requester, &Message::GlimpseReply { glimpse, value });
         }
     }
 
-    pub(crate) fn on_seen(&mut self, glimpse: GlimpseId, value: Option<Arc<[u8]>>) {
+    pub(crate) fn on_glimpse_reply(&mut self, glimpse: GlimpseId, value: Option<Arc<[u8]>>) {
         // A glimpse that was resent may get two replies.
         let Some(query) = self.glimpses.pending.remove(&glimpse) else { return };
         self.outputs.push_back(if query.holders {

@@ -67,7 +67,10 @@ impl Lockspace {
             let waits = request.blocks_a_process();
             self.ranges.clock = now;
             if waits {
-                self.follow_probe(DeadlockProbe { since: now, node, wish: id }, ProbeStep::Request(index, node, id));
+                self.follow_probe(
+                    DeadlockProbe { since: now, node, range_id: id },
+                    ProbeStep::Request(index, node, id),
+                );
             }
         }
     }
@@ -83,7 +86,7 @@ impl Lockspace {
             if self.masters(index) {
                 self.grant_pending_ranges(index);
             } else if let Some(name) = self.table.resource(index).map(|resource| resource.name) {
-                self.send_to_master(index, &Message::ProbeAnew { name, wish: request, clock: self.ranges.clock });
+                self.send_to_master(index, &Message::ProbeAgain { name, range_id: request, clock: self.ranges.clock });
             }
         }
     }
@@ -130,7 +133,7 @@ impl Lockspace {
                 }
                 ProbeStep::Holders(index, wanted) => {
                     for (at, request) in self.requests_of_blockers(index, &wanted) {
-                        if (probe.node, probe.wish) == (me, request) {
+                        if (probe.node, probe.range_id) == (me, request) {
                             return self.refuse_range_request(request, Refusal::Deadlock);
                         }
                         let Some(resource) = self.table.resource(at) else { continue };
@@ -138,7 +141,7 @@ impl Lockspace {
                             Master::Here => steps.push(ProbeStep::Request(at, me, request)),
                             Master::Member(slot) => {
                                 let name = resource.name;
-                                self.send_slot(slot, &Message::ProbeWish { probe, name, wish: request });
+                                self.send_slot(slot, &Message::ProbeRequest { probe, name, range_id: request });
                             }
                             // The next master gives the request a later timestamp than this probe, and probes from it.
                             Master::Lost | Master::Unknown => (),
@@ -160,7 +163,7 @@ impl Lockspace {
     ) -> Option<(RangeLock, BTreeSet<NodeId>)> {
         let table = self.ranges.tables.get_mut(&index)?;
         let waiter = table.request_mut(node, request)?;
-        let here = DeadlockProbe { since: waiter.since?, node, wish: request };
+        let here = DeadlockProbe { since: waiter.since?, node, range_id: request };
         if here > probe && !mutant!(EveryProbeFindsCycles) || waiter.probes.contains(&probe) {
             return None;
         }

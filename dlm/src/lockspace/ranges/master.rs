@@ -42,7 +42,7 @@ impl Lockspace {
         while let Some((request, answer)) = self.ranges.table(index).next_answer(me) {
             if request.lock.owner.node == me {
                 self.ranges.pending.remove(request.id);
-                self.outputs.push_back(Output::Range { wish: request.id, answer });
+                self.outputs.push_back(Output::Range { range_id: request.id, answer });
                 granted.extend((answer == RangeAnswer::Granted).then_some(request.lock.owner));
             } else {
                 self.send_range_reply(&request, answer);
@@ -57,7 +57,7 @@ impl Lockspace {
     fn send_range_reply(&mut self, request: &RangeLockRequest, answer: RangeAnswer) {
         let node = request.lock.owner.node;
         let clock = self.ranges.clock;
-        self.send(node, &Message::RangeAnswered { wish: request.id, answer, round: request.round, clock });
+        self.send(node, &Message::RangeAnswered { range_id: request.id, answer, round: request.round, clock });
     }
 
     /// Returns the resource of a range message, if this node masters it and the sender holds a lock on it. Anything

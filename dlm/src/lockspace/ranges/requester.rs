@@ -11,7 +11,7 @@
 //!
 //! Invariants
 //! * Every range on which an owner relies is in the master's table, or there is no master and nothing is granted.
-//! * A request never reduces what an owner holds; only `RangeGiven` does. Replacing an exclusive lock by a shared one
+//! * A request never reduces what an owner holds; only `RangeRelease` does. Replacing an exclusive lock by a shared one
 //!   therefore takes two steps: the master admits other owners only after the requester has confirmed the downgrade.
 //! * An owner's release may cross the grant of one of its pending requests. Both nodes count such releases (`round`),
 //!   so the requester notices. It then tells the master what the owner still holds, and resends the request.
@@ -36,7 +36,7 @@ pub enum RangeInput {
     /// Locks a range for an owner, replacing that owner's locks within it. The reply is [`Output::Range`].
     Lock {
         /// The ID of the request, higher than every range ID that this node has used.
-        wish: RangeId,
+        range_id: RangeId,
         /// The resource of the file.
         name: ResourceName,
         /// The lock owner on this node.
@@ -48,7 +48,7 @@ pub enum RangeInput {
         /// `F_WRLCK`; otherwise `F_RDLCK`.
         exclusive: bool,
         /// Whether to test, try or wait.
-        manner: RangeFlags,
+        flags: RangeFlags,
     },
     /// Releases an owner's locks within a range when the call returns, including a grant that has not been polled yet.
     /// Closing the file releases [`ByteRange::WHOLE`].
@@ -70,7 +70,7 @@ pub enum RangeInput {
     /// Cancels a request. If it has no reply yet, it gets one at once.
     Cancel {
         /// The ID of the request.
-        wish: RangeId,
+        range_id: RangeId,
     },
 }
 
@@ -167,7 +167,7 @@ impl Lockspace {
         self.check_membership()?;
         let node = self.me;
         match input {
-            RangeInput::Lock { wish: request, name, owner, process, range, exclusive, manner: flags } => {
+            RangeInput::Lock { range_id: request, name, owner, process, range, exclusive, flags } => {
                 let lock = RangeLock { range, owner: RangeOwner { node, owner }, exclusive, process };
                 self.request_range(name, RangeLockRequest::new(request, lock, flags))?;
             }
@@ -189,7 +189,7 @@ impl Lockspace {
                 self.cancel_range_requests(index, owner);
                 self.release_range(index, owner, ByteRange::WHOLE, false);
             }
-            RangeInput::Cancel { wish: request } => {
+            RangeInput::Cancel { range_id: request } => {
                 let index = self.ranges.pending.get(request);
                 self.refuse_range_request(request, Refusal::Cancelled);
                 if let Some(index) = index {
@@ -224,7 +224,7 @@ impl Lockspace {
     pub(crate) fn submit_range(&mut self, index: ArenaIndex, request: RangeLockRequest) {
         let table = self.ranges.table(index);
         if request.flags != RangeFlags::Test && table.held().covers(&request.lock) {
-            self.outputs.push_back(Output::Range { wish: request.id, answer: RangeAnswer::Granted });
+            self.outputs.push_back(Output::Range { range_id: request.id, answer: RangeAnswer::Granted });
             if !request.lock.exclusive {
                 self.release_range(index, request.lock.owner, request.lock.range, true);
             }
@@ -247,7 +247,7 @@ impl Lockspace {
         let flags = request.flags;
         let round = request.round;
         let clock = self.ranges.clock;
-        self.send_to_master(index, &Message::RangeAsk { name, wish: request.id, lock, manner: flags, round, clock });
+        self.send_to_master(index, &Message::RangeRequest { name, range_id: request.id, lock, flags, round, clock });
     }
 
     /// Releases a local owner's locks within `range`, or only downgrades them if `shared`.
@@ -263,7 +263,7 @@ impl Lockspace {
     fn send_range_release(&mut self, index: ArenaIndex, owner: RangeOwner, range: ByteRange, shared: bool) {
         self.ranges.table(index).count_release(owner, range);
         let Some(name) = self.table.resource(index).map(|resource| resource.name) else { return };
-        self.send_to_master(index, &Message::RangeGiven { name, owner: owner.owner, range, shared });
+        self.send_to_master(index, &Message::RangeRelease { name, owner: owner.owner, range, shared });
     }
 
     pub(crate) fn on_range_answered(&mut self, from: NodeId, id: RangeId, answer: RangeAnswer, round: u64) {
@@ -303,7 +303,7 @@ impl Lockspace {
             }
             return;
         }
-        self.outputs.push_back(Output::Range { wish: id, answer });
+        self.outputs.push_back(Output::Range { range_id: id, answer });
         if granted {
             let table = self.ranges.table(index);
             let downgrades = !lock.exclusive && !table.held().exclusive_within(lock.owner, lock.range).is_empty();
@@ -333,7 +333,7 @@ impl Lockspace {
         let pending = table.requests_of(granted.lock.owner).filter(|request| !request.ended);
         let pending: Vec<(RangeId, RangeLock)> = pending.map(|request| (request.id, request.lock)).collect();
         for (request, _) in pending.iter().copied().filter(|(request, _)| *request != granted.id) {
-            self.send_to_master(index, &Message::RangeCancel { name, wish: request });
+            self.send_to_master(index, &Message::RangeCancel { name, range_id: request });
         }
         for (_, lock) in &pending {
             self.send_remaining_ranges(index, lock);
@@ -365,9 +365,9 @@ impl Lockspace {
             table.take_request(me, id);
             self.ranges.pending.remove(id);
         } else {
-            self.send_to_master(index, &Message::RangeCancel { name, wish: id });
+            self.send_to_master(index, &Message::RangeCancel { name, range_id: id });
         }
-        self.outputs.push_back(Output::Range { wish: id, answer: RangeAnswer::Refused(reason) });
+        self.outputs.push_back(Output::Range { range_id: id, answer: RangeAnswer::Refused(reason) });
     }
 
     fn cancel_range_requests(&mut self, index: ArenaIndex, owner: RangeOwner) {

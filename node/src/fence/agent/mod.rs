@@ -44,7 +44,7 @@ impl std::fmt::Debug for AgentFence {
 impl AgentFence {
     /// The agent's name for the machine of `target`.
     fn plug_of(&self, target: &Target) -> String {
-        self.plug_named(&target.person.name)
+        self.plug_named(&target.descriptor.name)
     }
 
     fn plug_named(&self, name: &str) -> String {
@@ -71,7 +71,7 @@ impl AgentFence {
         if status.status.code() == Some(STATUS_OFF) {
             return Ok(());
         }
-        Err(FenceError::NotProven {
+        Err(FenceError::NotConfirmed {
             method: NAME,
             reason: format!("action 'status' does not report power off {status}"),
         })
@@ -82,7 +82,7 @@ impl AgentFence {
         if finished.status.success() {
             return Ok(finished.stdout);
         }
-        Err(FenceError::NotProven { method: NAME, reason: format!("action '{action}' failed {finished}") })
+        Err(FenceError::NotConfirmed { method: NAME, reason: format!("action '{action}' failed {finished}") })
     }
 
     fn run(&self, action: &str, plug: Option<&str>) -> Result<ActionOutput, FenceError> {

@@ -129,5 +129,5 @@ pub(super) fn run(agent: &AgentFence, action: &str, input: &[u8]) -> Result<Acti
     kill_process_group(Pid::from_child(&child), Signal::KILL).ok();
     child.kill().and_then(|()| child.wait()).map_err(failed("cannot kill the agent"))?;
     let reason = format!("action '{action}' timed out after {} ms{}", agent.timeout.as_millis(), suffix(&stderr));
-    Err(FenceError::NotProven { method: NAME, reason })
+    Err(FenceError::NotConfirmed { method: NAME, reason })
 }

@@ -213,7 +213,7 @@ impl CheckedAgents {
     }
 
     fn of_target(&self, target: &Target) -> Result<AgentFence, FenceError> {
-        self.of_name(&target.person.name)
+        self.of_name(&target.descriptor.name)
     }
 
     fn of_name(&self, node: &str) -> Result<AgentFence, FenceError> {
@@ -263,7 +263,7 @@ impl CheckedAgents {
     /// # Errors
     /// The node is not configured, or the agent failed.
     pub fn switch_on(&self, target: &Target) -> Result<(), FenceError> {
-        self.switch_on_node(&target.person.name)
+        self.switch_on_node(&target.descriptor.name)
     }
 
     /// As [`Self::switch_on`], for the node with this name.
@@ -290,7 +290,7 @@ impl CheckedAgents {
             let reason = match (AgentFence { timeout, ..agent }).run("status", Some(&plug)) {
                 Ok(status) if matches!(status.status.code(), Some(0 | STATUS_OFF)) => return Ok(()),
                 Ok(status) => format!("action 'status' failed {status}"),
-                Err(FenceError::NotProven { reason, .. } | FenceError::Unusable { reason, .. }) => reason,
+                Err(FenceError::NotConfirmed { reason, .. } | FenceError::Unusable { reason, .. }) => reason,
                 Err(error) => return Err(error),
             };
             Err(unusable(format!("node {node}: {reason}")))

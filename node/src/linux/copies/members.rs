@@ -29,8 +29,8 @@ pub(super) enum RunningMounts {
 
 pub(super) async fn find_running_mounts(area: &Area) -> Result<RunningMounts, DeviceError> {
     let survey = area.survey().await?;
-    let occupants = survey.slots.iter().filter_map(|slot| Some(&slot.beat.record.as_ref().ok()?.person));
-    let joining = survey.claims.iter().filter_map(|request| Some(&request.record.as_ref().ok()?.person));
+    let occupants = survey.slots.iter().filter_map(|slot| Some(&slot.heartbeat.record.as_ref().ok()?.descriptor));
+    let joining = survey.claims.iter().filter_map(|request| Some(&request.record.as_ref().ok()?.descriptor));
     let recorded = Vec::from_iter(occupants.chain(joining).flat_map(|descriptor| &descriptor.addresses));
     let hosts: BTreeSet<IpAddr> = recorded.iter().map(|address| address.ip().to_canonical()).collect();
     let ask_host = async |host: IpAddr| {

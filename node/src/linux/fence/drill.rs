@@ -200,27 +200,27 @@ impl FencingMember {
             self.inspect(|node| (node.membership().peer_statuses(now()), node.membership().nonce()));
         let invalid = |problem: &str| refusal(Errno::INVAL, format!("{}: {problem}", name.escape_debug()));
         let matching: Vec<&PeerStatus> =
-            statuses.iter().filter(|it| it.person.name == name || it.node.to_string() == name).collect();
+            statuses.iter().filter(|it| it.descriptor.name == name || it.node.to_string() == name).collect();
         let victim = match matching.as_slice() {
             [victim] => *victim,
             [] => return Err(invalid("no such node; see lunfs status")),
             _ => return Err(invalid("several nodes have this name; give the ID that lunfs status shows")),
         };
-        let is_healthy = |it: &PeerStatus| it.part == MembershipRole::Member && !it.is_frozen && it.is_heard;
+        let is_healthy = |it: &PeerStatus| it.part == MembershipRole::Member && !it.is_suspended && it.is_reachable;
         let own = statuses.iter().find(|it| it.node.nonce == nonce).filter(|_| statuses.iter().all(is_healthy));
         let own =
             own.ok_or_else(|| invalid("not tested, because a node has failed or is unreachable; see lunfs status"))?;
         if victim.node == own.node {
             return Err(invalid("a node cannot fence itself; run the test on another node"));
         }
-        let awaits_reboot = self.methods_against(&own.person, &victim.person).is_empty();
+        let awaits_reboot = self.methods_against(&own.descriptor, &victim.descriptor).is_empty();
         // The reset of this node's own machine would end the test.
         if awaits_reboot
-            && (!victim.person.fences.has(Fences::REBOOT) || own.person.host.same_boot(&victim.person.host))
+            && (!victim.descriptor.fences.has(Fences::REBOOT) || own.descriptor.host.same_boot(&victim.descriptor.host))
         {
             return Err(invalid("this node has no fencing method against it; see lunfs fence show"));
         }
-        if awaits_reboot && !victim.person.fences.has(Fences::RESET_TEST) {
+        if awaits_reboot && !victim.descriptor.fences.has(Fences::RESET_TEST) {
             return Err(invalid("its version of lunfs cannot test the method reboot; upgrade that node"));
         }
         Ok((victim.clone(), awaits_reboot))
@@ -228,8 +228,8 @@ impl FencingMember {
 
     async fn run_test(&self, victim: &PeerStatus, awaits_reboot: bool) -> Result<FenceTest, ErrorReply> {
         let area = &self.fencer.area;
-        let name = &victim.person.name;
-        let limit = HANG_MAX + Duration::from_micros(victim.person.watchdog.0);
+        let name = &victim.descriptor.name;
+        let limit = HANG_MAX + Duration::from_micros(victim.descriptor.watchdog.0);
         let limit_s = u32::try_from(limit.as_secs()).unwrap_or(u32::MAX);
         let request = TestRequest { victim: victim.node.nonce, id: crate::linux::random(), limit_s };
         let first_epoch = self.inspect(|node| node.membership().epoch().number);
@@ -296,7 +296,7 @@ impl FencingMember {
             let Some(status) = statuses.into_iter().find(|status| status.node == victim) else {
                 return Ok(stopped_at.unwrap_or(started));
             };
-            let heartbeat_age = Duration::from_micros(status.silent.0);
+            let heartbeat_age = Duration::from_micros(status.heartbeat_age.0);
             if heartbeat_age >= self.lease() / 2 {
                 stopped_at = stopped_at.or_else(|| Instant::now().checked_sub(heartbeat_age));
             } else if status.part == MembershipRole::Member {
@@ -325,7 +325,7 @@ impl FencingMember {
         let key = &self.keys().current(&self.fencer.area.header().seal);
         let before = self.heartbeats_of_boot(victim).await?;
         let ping = |at| reachability::ping(key, victim.node.nonce, address(at));
-        if join_all(victim.person.addresses.iter().map(ping)).await.iter().any(Result::is_ok) {
+        if join_all(victim.descriptor.addresses.iter().map(ping)).await.iter().any(Result::is_ok) {
             return Ok(true);
         }
         self.fencer.area.set_test_request(None).await?;
@@ -343,7 +343,7 @@ impl FencingMember {
     async fn heartbeats_of_boot(&self, victim: &PeerStatus) -> Result<BTreeSet<(Nonce, u64)>, DeviceError> {
         let heartbeats = self.fencer.area.active_heartbeats().await?.into_iter();
         let own = heartbeats.filter(|heartbeat| {
-            heartbeat.nonce == victim.node.nonce || heartbeat.person.host.same_boot(&victim.person.host)
+            heartbeat.nonce == victim.node.nonce || heartbeat.descriptor.host.same_boot(&victim.descriptor.host)
         });
         Ok(own.map(|heartbeat| (heartbeat.nonce, heartbeat.sequence)).collect())
     }
@@ -353,7 +353,7 @@ impl FencingMember {
     async fn logged_confirmation(&self, victim: &PeerStatus, first_epoch: u64) -> Option<FencingConfirmation> {
         tokio::time::sleep(self.lease() + SETTLE).await;
         let events = self.fencer.area.events().await.ok()?;
-        let name = &victim.person.name;
+        let name = &victim.descriptor.name;
         let is_logged = |confirmation: &FencingConfirmation| {
             let texts =
                 [name.clone(), format!("{name} ({})", victim.node)].map(|node| Event::fenced(&node, *confirmation));

@@ -129,7 +129,7 @@ impl Fencer for HostFencer {
             if method == FenceMethodKind::Agent && !member.wait_out_boot_grace(target.node).await {
                 return false;
             }
-            let host = target.person.host;
+            let host = target.descriptor.host;
             let is_fenced = self.run_method(&member, method, target).await;
             if is_fenced && method == FenceMethodKind::SameHost {
                 wait_for_remains(&host).await;

@@ -237,9 +237,9 @@ impl FencingMember {
         let offset = header.layout.slot(node.slot);
         let sector = usize::try_from(SECTOR_BYTES).ok().and_then(|len| slot.get(..len)).unwrap_or_default();
         let heartbeat = Heartbeat::decode(&header.seal, offset, sector)
-            .map(|heartbeat| (heartbeat.nonce, heartbeat.person.watchdog));
-        let register =
-            RegisterRecord::of_slot(&header.seal, offset, &slot).map(|record| (record.nonce, record.person.watchdog));
+            .map(|heartbeat| (heartbeat.nonce, heartbeat.descriptor.watchdog));
+        let register = RegisterRecord::of_slot(&header.seal, offset, &slot)
+            .map(|record| (record.nonce, record.descriptor.watchdog));
         [heartbeat, register] != [Ok((node.nonce, Span(0))); 2]
     }
 

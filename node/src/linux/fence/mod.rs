@@ -10,9 +10,6 @@
 //! # Invariants
 //! * Blocking calls run on threads for blocking work, and never with the node locked.
 //! * The methods of the mount options and of the volume's policy add up. Changes of the policy apply while mounted.
-//!
-//! Some released names differ from the usual terms: `rung` is the name of a fencing method, `person` is a node
-//! descriptor, and [`Input::Equipped`] reports the methods by which this node can be fenced.
 
 mod attempts;
 mod control;
@@ -163,13 +160,13 @@ impl HostFencer {
         let mut findings = self.findings.lock().clone();
         // Reservations can stop working after the probe.
         if let Some(fault) = self.reserver.fault()
-            && let Some(finding) = findings.iter_mut().find(|finding| finding.rung == RESERVATION)
+            && let Some(finding) = findings.iter_mut().find(|finding| finding.method == RESERVATION)
         {
             finding.answer = Err(fault);
         }
         findings.extend(self.setup.lock().findings());
         if self.trusts_silence() {
-            findings.push(FenceMethodStatus { rung: "silence", answer: Ok(()) });
+            findings.push(FenceMethodStatus { method: "silence", answer: Ok(()) });
         }
         findings
     }
@@ -178,7 +175,7 @@ impl HostFencer {
     pub(super) fn reported_findings(&self) -> Vec<FenceMethodStatus> {
         let mut findings = self.findings();
         for (method, failure) in self.failed_attempts.all() {
-            if let Some(finding) = findings.iter_mut().find(|finding| finding.rung == method) {
+            if let Some(finding) = findings.iter_mut().find(|finding| finding.method == method) {
                 finding.answer = Err(format!("{method}: {failure}"));
             }
         }
@@ -212,7 +209,7 @@ impl HostFencer {
             if result.is_ok() {
                 fences = fences.with(fence);
             }
-            findings.push(FenceMethodStatus { rung: method, answer: result.map_err(|error| describe_error(&error)) });
+            findings.push(FenceMethodStatus { method, answer: result.map_err(|error| describe_error(&error)) });
         }
         let has_agent = self.agent().is_some();
         if has_agent {
@@ -233,7 +230,7 @@ impl HostFencer {
 
     /// Kills the daemon of a same-host peer, unless it has already exited.
     fn kill(&self, target: &Target, own: Option<NodeId>) -> Result<(), FenceError> {
-        let host = &target.person.host;
+        let host = &target.descriptor.host;
         // A copy of a mounted volume lists the nodes of the original, whose daemons must not be killed.
         if !self.same_host.has_exited(host)? && same_disk::uses_another_disk(host.pid, &self.area, target.node, own) {
             let reason = "the node's process is running on another disk, so this volume is a copy";
@@ -248,7 +245,7 @@ impl HostFencer {
     /// Runs one fencing method against `target`, and returns whether it confirmed the fencing.
     async fn run_method(self: Arc<Self>, member: &FencingMember, method: FenceMethodKind, target: Target) -> bool {
         let node = target.node;
-        let name = target.person.name.clone();
+        let name = target.descriptor.name.clone();
         let victim = format!("{name} ({node})");
         let started = Instant::now();
         let result = match method {

@@ -143,25 +143,27 @@ impl FencingMember {
         let mut peers = self.inspect(|node| node.membership().peer_statuses(now()));
         peers.retain(|peer| {
             !matches!(peer.part, MembershipRole::Recovering { .. })
-                && peer.person.fences.has(Fences::AGENT)
-                && agent.covers(&peer.person.name)
-                && !peer.person.host.same_boot(&self.fencer.same_host.own)
+                && peer.descriptor.fences.has(Fences::AGENT)
+                && agent.covers(&peer.descriptor.name)
+                && !peer.descriptor.host.same_boot(&self.fencer.same_host.own)
         });
-        peers.iter().map(|peer| peer.person.host.boot).collect()
+        peers.iter().map(|peer| peer.descriptor.host.boot).collect()
     }
 
     /// A node that has the name of `target` and runs on another machine. The agent selects a machine by that name alone,
     /// so its success would not show that `target` has stopped.
     fn same_name_elsewhere(&self, target: &Target) -> Option<NodeId> {
-        let host = &target.person.host;
+        let host = &target.descriptor.host;
         let is_elsewhere = |other: &HostProcess| other.boot != host.boot && !other.rebooted(host);
         let mut peers = self.inspect(|node| node.membership().peer_statuses(now())).into_iter();
-        peers.find(|peer| peer.person.name == target.person.name && is_elsewhere(&peer.person.host)).map(|it| it.node)
+        peers
+            .find(|peer| peer.descriptor.name == target.descriptor.name && is_elsewhere(&peer.descriptor.host))
+            .map(|it| it.node)
     }
 
     /// Powers off the machine of `target`, and verifies that it is off. If it was on, a task powers it on again later.
     pub(super) async fn power_off(&self, target: Target) -> Result<(), FenceError> {
-        if target.person.name == self.fencer.name {
+        if target.descriptor.name == self.fencer.name {
             return Err(unusable(AGENT, "the node has the name of this node, so the agent would power off this host"));
         }
         let agent = self.fencer.agent().ok_or_else(|| unusable(AGENT, "none is configured"))?;
@@ -177,7 +179,7 @@ impl FencingMember {
             let reason = "it has selected the wrong machine for this node before; power the node off, and evict it";
             return Err(unusable(AGENT, reason));
         }
-        let turn = lock(target.person.host.boot, "agent", AGENT_WAIT_MAX).await;
+        let turn = lock(target.descriptor.host.boot, "agent", AGENT_WAIT_MAX).await;
         let (member, victim) = (self.clone(), target.node);
         let done = tokio::task::spawn_blocking(move || member.run_agent(&agent, &target, turn.as_ref())).await;
         done.unwrap_or_else(|_| Err(unusable("fencing", "this node is shutting down")))?;
@@ -207,7 +209,7 @@ impl FencingMember {
         let began = Instant::now();
         let before = turn.map_or(Progress::Untouched, Progress::read);
         let is_on = agent.is_on(target);
-        let (boot, name) = (target.person.host.boot, target.person.name.clone());
+        let (boot, name) = (target.descriptor.host.boot, target.descriptor.name.clone());
         let mut cycle = PowerCycle { boot, name, took: AGENT_WAIT_MAX };
         let mut awaits_power_on =
             before == Progress::AwaitsPowerOn || PowerCycle::all().iter().any(|it| it.boot == boot);
@@ -239,7 +241,7 @@ impl FencingMember {
             self.plan_power_on(cycle, Some(target.node));
         } else if before == Progress::Untouched && verified.is_ok() {
             tracing::warn!(
-                node = %target.person.name,
+                node = %target.descriptor.name,
                 "a fenced machine stays off unless a peer has fenced it first, because the agent had not reported it \
                  as on. If it is a saved or suspended guest, discard that state before starting it: resuming it can \
                  corrupt the volume"

@@ -32,9 +32,11 @@ fn may_be_shared(device: &Path) -> bool {
 fn reboot_warning(members: &[PeerStatus], covered: &[Coverage]) -> Option<String> {
     let depends_on_it = |member: &&PeerStatus| match covered.iter().find(|it| it.id == member.node.to_string()) {
         Some(coverage) => coverage.methods == [REBOOT],
-        None => member.person.fences.has(Fences::REBOOT) && member.part == MembershipRole::Evicted { is_blocked: true },
+        None => {
+            member.descriptor.fences.has(Fences::REBOOT) && member.part == MembershipRole::Evicted { is_blocked: true }
+        }
     };
-    let names: Vec<&str> = members.iter().filter(depends_on_it).map(|member| member.person.name.as_str()).collect();
+    let names: Vec<&str> = members.iter().filter(depends_on_it).map(|member| member.descriptor.name.as_str()).collect();
     (!names.is_empty()).then(|| {
         format!(
             "For {}, {}. The watchdog forces one if the guest hangs. It does not cover a guest that is paused, powered \
@@ -50,7 +52,7 @@ impl FencingMember {
     fn methods_between(&self, fencer: &NodeDescriptor, victim: &NodeDescriptor) -> Vec<&'static str> {
         let host_fencer = &self.fencer;
         let findings = host_fencer.findings();
-        let reserves = findings.iter().any(|finding| finding.rung == RESERVATION && finding.answer.is_ok());
+        let reserves = findings.iter().any(|finding| finding.method == RESERVATION && finding.answer.is_ok());
         let both = |fence| fencer.fences.has(fence) && victim.fences.has(fence);
         // The configuration of a peer's agent is unknown, so that of this node stands in for it.
         let is_covered = host_fencer.agent().is_some_and(|agent| agent.covers(&victim.name));
@@ -94,7 +96,7 @@ impl FencingMember {
         let findings = host_fencer.findings();
         let setup = host_fencer.setup.lock().clone();
         let (nodes, mut problems) = self.coverage(volume);
-        let configured = findings.iter().filter(|finding| [AGENT, WATCHDOG].contains(&finding.rung));
+        let configured = findings.iter().filter(|finding| [AGENT, WATCHDOG].contains(&finding.method));
         let broken = configured.filter_map(|finding| finding.answer.as_ref().err());
         problems.extend(broken.map(|reason| format!("A fencing method does not work on this node: {reason}")));
         let policy = methods::words(setup.stored.policy);
@@ -120,8 +122,8 @@ impl FencingMember {
         };
         let (members, own) = self.inspect(|node| (node.membership().peer_statuses(now()), node.membership().nonce()));
         let peers = members.iter().filter(|member| member.node.nonce != own);
-        warnings.extend(peers.filter_map(|peer| methods::watchdog_warning(&peer.person)));
-        warnings.extend(members.iter().filter_map(|member| methods::agent_warning(&member.person)));
+        warnings.extend(peers.filter_map(|peer| methods::watchdog_warning(&peer.descriptor)));
+        warnings.extend(members.iter().filter_map(|member| methods::agent_warning(&member.descriptor)));
         warnings.extend(reboot_warning(&members, &nodes));
         if super::reboot::has_failed_test() {
             warnings.push("The watchdog did not reset this machine in a test, so it does not count.".to_owned());
@@ -138,7 +140,7 @@ impl FencingMember {
             methods: host_fencer
                 .reported_findings()
                 .into_iter()
-                .map(|it| Fencing { method: it.rung.to_owned(), problem: it.answer.err() })
+                .map(|it| Fencing { method: it.method.to_owned(), problem: it.answer.err() })
                 .collect(),
             nodes,
             problems,
@@ -154,31 +156,33 @@ impl FencingMember {
         // The descriptor of a node that has just joined may be unknown.
         members.retain(|member| {
             matches!(member.part, MembershipRole::Member | MembershipRole::Leaving)
-                && member.person != NodeDescriptor::default()
+                && member.descriptor != NodeDescriptor::default()
         });
-        let Some(own) = members.iter().find(|member| member.node.nonce == nonce).map(|member| &member.person) else {
+        let Some(own) = members.iter().find(|member| member.node.nonce == nonce).map(|member| &member.descriptor)
+        else {
             return (Vec::new(), Vec::new());
         };
-        let peers = members.iter().filter(|member| member.node.nonce != nonce).map(|member| &member.person);
+        let peers = members.iter().filter(|member| member.node.nonce != nonce).map(|member| &member.descriptor);
         let remote: Vec<&NodeDescriptor> = peers.filter(|peer| !own.host.same_boot(&peer.host)).collect();
         let cover = |member: &PeerStatus| {
             let is_local = member.node.nonce == nonce;
             let mut methods = if is_local {
                 self.methods_against_self(own, &remote)
             } else {
-                self.methods_against(own, &member.person)
+                self.methods_against(own, &member.descriptor)
             };
-            methods.extend(member.person.fences.has(Fences::REBOOT).then_some(REBOOT));
+            methods.extend(member.descriptor.fences.has(Fences::REBOOT).then_some(REBOOT));
             Coverage {
-                name: member.person.name.clone(),
+                name: member.descriptor.name.clone(),
                 id: member.node.to_string(),
                 is_local,
                 methods: methods.into_iter().map(str::to_owned).collect(),
             }
         };
         let nodes: Vec<Coverage> = members.iter().map(cover).collect();
-        let is_first =
-            members.len() == 1 && !own.is_sole && self.fencer.options.device.as_deref().is_some_and(may_be_shared);
+        let is_first = members.len() == 1
+            && !own.is_single_node
+            && self.fencer.options.device.as_deref().is_some_and(may_be_shared);
         let exposed: Vec<&str> =
             nodes.iter().filter(|node| node.methods.is_empty()).map(|node| node.name.as_str()).collect();
         if exposed.is_empty() || remote.is_empty() && !is_first {

@@ -314,10 +314,11 @@ impl Reserver {
         let mut heartbeats = self.area.active_heartbeats().await.map_err(unreadable)?;
         let keys = self.with_registration(|registration| registration.fence.keys()).await?;
         let nodes: Vec<(u64, NodeDescriptor)> =
-            heartbeats.iter().map(|heartbeat| (heartbeat.nonce.0, heartbeat.person.clone())).collect();
+            heartbeats.iter().map(|heartbeat| (heartbeat.nonce.0, heartbeat.descriptor.clone())).collect();
         let blocked = without_registration(&nodes, &keys);
-        heartbeats
-            .retain(|heartbeat| blocked.contains(&heartbeat.nonce.0) && !heartbeat.person.host.same_boot(&self.host));
+        heartbeats.retain(|heartbeat| {
+            blocked.contains(&heartbeat.nonce.0) && !heartbeat.descriptor.host.same_boot(&self.host)
+        });
         Ok(heartbeats)
     }
 

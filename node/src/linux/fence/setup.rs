@@ -138,7 +138,7 @@ impl FenceSetup {
         [(AGENT, self.agent_choice != Choice::Off, agent), (WATCHDOG, self.watchdog_choice != Choice::Off, watchdog)]
             .into_iter()
             .filter(|(_, is_named, _)| *is_named)
-            .map(|(method, _, problem)| FenceMethodStatus { rung: method, answer: problem.map_or(Ok(()), Err) })
+            .map(|(method, _, problem)| FenceMethodStatus { method, answer: problem.map_or(Ok(()), Err) })
             .collect()
     }
 

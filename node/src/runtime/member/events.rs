@@ -100,7 +100,7 @@ impl Member {
             }
             state.queue.running_handler = Some((self.now(), SLOW_HANDLER));
             drop(state);
-            self.0.client.hear(self, event);
+            self.0.client.handle_event(self, event);
             state = self.0.state.lock();
             state.queue.on_handler_returned(self.now());
         }

@@ -63,7 +63,7 @@ pub struct Settings {
     /// The addresses at which peers reach this machine.
     pub addresses: Vec<IpAddr>,
     /// The node joins in single-node mode.
-    pub is_sole: bool,
+    pub is_single_node: bool,
     /// The device has a layer that hosts cannot share, so all members must run on this host.
     pub has_private_layer: bool,
 }
@@ -73,7 +73,7 @@ pub trait Client: Send + Sync + 'static {
     /// Handles an event that the member does not handle itself: an event of the lock manager, a change of the
     /// membership, or a journal to recover. Calls come in order, one at a time. It may call the member, and must not
     /// block.
-    fn hear(&self, member: &Member, event: Output);
+    fn handle_event(&self, member: &Member, event: Output);
 
     /// A read or a write of the cluster area has failed. May call the member, and must not block.
     fn on_area_failure(&self, _member: &Member) {}
@@ -186,14 +186,14 @@ impl Member {
             seal: header.seal.clone(),
             layout: header.layout,
             lease: header.lease,
-            person: NodeDescriptor {
+            descriptor: NodeDescriptor {
                 name: settings.name,
                 addresses: settings.addresses.iter().map(|address| published(*address, network.port())).collect(),
                 host: fencer.host(),
                 // The fencer determines the available methods when the node registers.
                 fences: Fences::default(),
                 watchdog: Span(0),
-                is_sole: settings.is_sole,
+                is_single_node: settings.is_single_node,
                 has_private_layer: settings.has_private_layer,
                 protocols: Protocols { oldest: *dlm::wire::VERSIONS.start(), newest: *dlm::wire::VERSIONS.end() },
             },
@@ -458,10 +458,10 @@ impl Member {
                     state.streams.set_peers(peers, self.now());
                     state.same_host_peers.watch(self, state.node.membership());
                 }
-                Output::Nonsense { peer, what: violation } => {
+                Output::ProtocolViolation { peer, what: violation } => {
                     tracing::error!(node = %peer, reason = %violation, "protocol violation; disconnecting peer");
                     state.streams.blame(peer, violation.to_string());
-                    state.queue.push_event(Output::Nonsense { peer, what: violation });
+                    state.queue.push_event(Output::ProtocolViolation { peer, what: violation });
                 }
                 event => state.queue.push_event(event),
             }

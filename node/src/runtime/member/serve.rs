@@ -66,14 +66,11 @@ impl Member {
                 let datagram = state.datagrams.next(&state.keys.current, from, to, message);
                 self.0.network.send(&datagram, &state.addresses_of(to));
             }
-            membership::Output::Fence { victim, rung: method, person: descriptor } => {
-                self.spawn_request(async move |member| {
-                    let proven =
-                        member.fencer().fence(member, method, Target { node: victim, person: descriptor }).await;
-                    Some(membership::Input::Fenced { victim, rung: method, proven })
-                })
-            }
-            membership::Output::AskGone { node, person: descriptor } => self.spawn_request(async move |member| {
+            membership::Output::Fence { victim, method, descriptor } => self.spawn_request(async move |member| {
+                let is_confirmed = member.fencer().fence(member, method, Target { node: victim, descriptor }).await;
+                Some(membership::Input::Fenced { victim, method, is_confirmed })
+            }),
+            membership::Output::AskGone { node, descriptor } => self.spawn_request(async move |member| {
                 // The process may be exiting just now, or may exit once its last write has reached the disk.
                 while !member.has_left() {
                     if member.fencer().has_exited(descriptor.host).await? {
@@ -103,10 +100,10 @@ impl Member {
                 }
                 state.queue.push_event(Output::Membership(membership::Output::Joined { node, epoch }));
             }
-            membership::Output::Expelled { node, reason } => {
+            membership::Output::Evicted { node, reason } => {
                 state.streams.end();
                 state.same_host_peers.clear();
-                state.queue.push_event(Output::Membership(membership::Output::Expelled { node, reason }));
+                state.queue.push_event(Output::Membership(membership::Output::Evicted { node, reason }));
             }
             membership::Output::Left { clean } => {
                 state.streams.end();

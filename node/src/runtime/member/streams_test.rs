@@ -20,7 +20,7 @@ const SEAL: Seal = Seal { cluster: [5; 16], key: [6; 32] };
 struct EventForwarder(UnboundedSender<Output>);
 
 impl Client for EventForwarder {
-    fn hear(&self, _: &Member, event: Output) {
+    fn handle_event(&self, _: &Member, event: Output) {
         // The test may have ended.
         let _: Result<(), _> = self.0.send(event);
     }
@@ -53,7 +53,7 @@ async fn peer_that_stops_reading_loses_its_stream_and_the_sender_stays() {
         name: "busy".to_owned(),
         port: 0,
         addresses: vec![Ipv4Addr::LOCALHOST.into()],
-        is_sole: false,
+        is_single_node: false,
         has_private_layer: false,
     };
     let member = Member::join(settings, Arc::new(EventForwarder(sender))).unwrap();
@@ -132,8 +132,14 @@ async fn early_connection_of_a_new_incarnation_loses_no_stream() {
     let area = Area::create(Arc::new(MemDevice::new(256 << 20)), SEAL, Lease::MIN, &[]).await.unwrap();
     let (sender, mut outputs) = unbounded_channel();
     let addresses = vec![Ipv4Addr::LOCALHOST.into()];
-    let settings =
-        Settings { area, name: "behind".to_owned(), port: 0, addresses, is_sole: false, has_private_layer: false };
+    let settings = Settings {
+        area,
+        name: "behind".to_owned(),
+        port: 0,
+        addresses,
+        is_single_node: false,
+        has_private_layer: false,
+    };
     let member = Member::join(settings, Arc::new(EventForwarder(sender))).unwrap();
     let me = loop {
         if let Output::Membership(membership::Output::Joined { node, .. }) = outputs.recv().await.unwrap() {

@@ -56,23 +56,27 @@ impl SlotRegisters {
 
     /// The keys of the nodes with the identity of `host` and another boot ID. They may be running on a twin.
     pub(super) fn other_boots(&self, host: &HostProcess) -> Vec<u64> {
-        self.records.iter().filter(|record| record.person.host.rebooted(host)).map(|record| record.nonce.0).collect()
+        self.records
+            .iter()
+            .filter(|record| record.descriptor.host.rebooted(host))
+            .map(|record| record.nonce.0)
+            .collect()
     }
 
     /// The keys of the earlier mounts in the boot of `host`, as far as their slots have not been reused.
     pub(super) fn earlier_mounts(&self, host: &HostProcess, has_exited: impl Fn(&HostProcess) -> bool) -> Vec<u64> {
         let is_other_process =
-            |record: &&RegisterRecord| record.person.host != *host && record.person.host.same_boot(host);
+            |record: &&RegisterRecord| record.descriptor.host != *host && record.descriptor.host.same_boot(host);
         let others = || self.records.iter().filter(is_other_process);
         // A running node may reach the disk as another initiator, with the key of a mount that has ended.
-        if !others().all(|record| has_exited(&record.person.host)) {
+        if !others().all(|record| has_exited(&record.descriptor.host)) {
             return Vec::new();
         }
         others().map(|record| record.nonce.0).collect()
     }
 
     fn descriptor(&self, key: u64) -> Option<&NodeDescriptor> {
-        self.records.iter().find(|record| record.nonce.0 == key).map(|record| &record.person)
+        self.records.iter().find(|record| record.nonce.0 == key).map(|record| &record.descriptor)
     }
 
     /// The name of the node with this key, for messages.

@@ -129,7 +129,7 @@ fn nodes(members: &[u8]) -> EpochNodes {
 }
 
 fn target(n: u8) -> Target {
-    Target { node: node_id(n), person: descriptor(n) }
+    Target { node: node_id(n), descriptor: descriptor(n) }
 }
 
 fn epoch(number: u64, members: &[u8]) -> Epoch {
@@ -189,8 +189,7 @@ impl Cluster {
     }
 
     async fn record_as(&self, n: u8, descriptor: NodeDescriptor, decided: Epoch, accepted: Option<Epoch>) {
-        let mut record =
-            RegisterRecord { sequence: 1, nonce: Nonce(n.into()), person: descriptor, ..RegisterRecord::empty() };
+        let mut record = RegisterRecord { sequence: 1, nonce: Nonce(n.into()), descriptor, ..RegisterRecord::empty() };
         (record.paxos.instance, record.paxos.promised) = (decided.number + 1, 1);
         (record.decided, record.paxos.accepted) = (decided, accepted.map(|epoch| (1, epoch)));
         let header = self.area.header();
@@ -206,10 +205,10 @@ impl Cluster {
             sequence,
             state: State::Member,
             lease: Lease::MIN,
-            hears: SlotSet(0),
+            reachable: SlotSet(0),
             epoch: 1,
             latency: Span(0),
-            person: descriptor,
+            descriptor,
         };
         let header = self.area.header();
         let offset = header.layout.slot(SlotNo(n));
@@ -312,7 +311,7 @@ async fn member_with_missing_key_is_reported_and_not_counted_as_fenced() {
     assert!(!one.reserver.lists(Nonce(2)).await);
     one.reserver.check(&nodes(&[1, 2])).await;
     assert!(one.reserver.fault().unwrap().contains("does not list the key of node n2"));
-    assert!(matches!(one.reserver.fence(target(2)).await, Err(FenceError::NotProven { .. })));
+    assert!(matches!(one.reserver.fence(target(2)).await, Err(FenceError::NotConfirmed { .. })));
 }
 
 #[tokio::test]

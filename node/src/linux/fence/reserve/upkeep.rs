@@ -40,7 +40,7 @@ impl EpochNodes {
         for status in statuses {
             match status.part {
                 MembershipRole::Member | MembershipRole::Leaving => {
-                    nodes.members.push((status.node.nonce.0, status.person))
+                    nodes.members.push((status.node.nonce.0, status.descriptor))
                 }
                 MembershipRole::Evicted { .. } | MembershipRole::Recovering { .. } => {
                     nodes.victims.push(status.node.nonce.0)

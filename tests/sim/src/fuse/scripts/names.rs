@@ -155,8 +155,8 @@ pub(super) async fn linked_token(Scene { sim, local, peer, .. }: Scene) -> Resul
     };
     Ok(tokio::select! {
         biased;
-        is_sole = slowly => is_sole?,
-        is_sole = take_token(&sim, &peer, u64::MAX) => is_sole?,
+        is_single_node = slowly => is_single_node?,
+        is_single_node = take_token(&sim, &peer, u64::MAX) => is_single_node?,
     })
 }
 
