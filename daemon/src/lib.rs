@@ -12,6 +12,7 @@ extern crate mutant;
 
 mod guardian;
 pub mod helpers;
+mod previous_release;
 pub mod server;
 pub mod simulation;
 pub mod system;

@@ -18,5 +18,6 @@ pub mod file_locks;
 pub mod frontend;
 pub mod handlers;
 pub mod mutants;
+mod previous_release;
 pub mod programs;
 pub mod takeover;

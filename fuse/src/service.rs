@@ -24,9 +24,7 @@ pub trait Service: Send + Sync + 'static {
 
     /// Provides the [`Notifier`]. Called once, before the first request. A method that serves a request must not send a
     /// notification that waits for requests in flight.
-    fn set_notifier(&self, notifier: Notifier) {
-        self.tell_by(notifier);
-    }
+    fn set_notifier(&self, _notifier: Notifier) {}
 
     /// Called when the session has ended. The transport then waits for the operations in flight, so they must stop
     /// waiting for a user's action, such as a thaw.
@@ -323,7 +321,4 @@ pub trait Service: Send + Sync + 'static {
     fn released(&self, _node: FuseNodeId, _handle: u64, _flock: Option<u64>) -> impl Future<Output = ()> + Send {
         async {}
     }
-
-    // The released name of `set_notifier`, which calls this by default, so that an older implementation still works.
-    fn tell_by(&self, _notifier: Notifier) {}
 }

@@ -7,11 +7,11 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use control::LEDGER_VERSION;
+use control::LEDGER_VERSIONS;
 use fs_core::fs::Fs;
 use fuse::Notifier;
 use fuse_mount::coherence::KernelCache;
-use fuse_mount::file_locks::{FileLocks, HeldLock, Protection};
+use fuse_mount::file_locks::{FileLocks, Protection};
 use fuse_mount::takeover::{Ledger, Tracker};
 use mounts::mountinfo::FsId;
 use node::error::one_line;
@@ -24,6 +24,7 @@ use super::budget;
 use super::guardian_handle::GuardianHandle;
 use super::services::MountServices;
 use crate::guardian::machine::Ending;
+use crate::previous_release::NoteLocks;
 
 /// A running request may depend on a deferred one. So a pause in which the running requests do not finish is abandoned,
 /// and retried with twice the limit.
@@ -46,7 +47,8 @@ pub(super) struct RestartNote {
     /// When requests began to wait, in microseconds on the lease clock.
     pub(super) paused_at: u64,
     pub(super) protection: Option<Protection>,
-    pub(super) locks: Vec<HeldLock>,
+    #[serde(skip_deserializing)]
+    locks: NoteLocks,
     /// Unlinked files may be open.
     pub(super) has_orphans: bool,
 }
@@ -65,8 +67,6 @@ pub(crate) struct DaemonRestart {
     pub(super) kernel: Notifier,
     pub(super) cache: Arc<KernelCache>,
     pub(super) locks: Arc<FileLocks>,
-    /// A mount option in use that a lunfs executable without [`Ledger::DENTRIES`] does not know.
-    pub(super) recent_option: Option<&'static str>,
     pub(super) services: Arc<MountServices>,
     pub(super) guardian: Arc<GuardianHandle>,
     pub(super) in_progress: tokio::sync::Mutex<()>,
@@ -81,25 +81,17 @@ impl DaemonRestart {
     /// # Errors
     /// The reason why the restart is refused. The daemon continues to serve.
     pub(crate) async fn run(self: &Arc<Self>, program: PathBuf, ledger_versions: &[u64]) -> Result<(), String> {
-        if !ledger_versions.contains(&LEDGER_VERSION) {
+        if !LEDGER_VERSIONS.iter().all(|version| ledger_versions.contains(version)) {
             return Err(
                 "this program cannot take over from the running daemon; unmount the volume and mount it again".into()
             );
-        }
-        if self.tracker.is_refusing() && !ledger_versions.contains(&Ledger::EXTENSION) {
-            return Err("this program would let processes go on over lost changes or locks; see 'lunfs status'".into());
-        }
-        if let Some(option) = self.recent_option
-            && !ledger_versions.contains(&Ledger::DENTRIES)
-        {
-            return Err(format!("this program does not know {option}=; unmount the volume and mount it again"));
         }
         let _in_progress =
             self.in_progress.try_lock().ok().filter(|_| !self.tracker.is_closed()).ok_or("a restart is in progress")?;
         self.check_healthy()?;
         tracing::info!(program = %program.display(), "restarting the daemon");
         self.cache.set_uncached(true);
-        let stopped = self.stop(program, ledger_versions.contains(&Ledger::DENTRIES)).await;
+        let stopped = self.stop(program).await;
         if let Err(cause) = &stopped {
             tracing::warn!("restart refused: {cause}");
             self.cache.set_uncached(false);
@@ -119,16 +111,13 @@ impl DaemonRestart {
         }
     }
 
-    async fn stop(self: &Arc<Self>, program: PathBuf, reads_dentries: bool) -> Result<(), String> {
+    async fn stop(self: &Arc<Self>, program: PathBuf) -> Result<(), String> {
         // Requests are still served during these waits.
         if self.fs.inode_count() > INODES_KEPT_MAX {
             timeout(EVICTION_MAX, budget::evict_unused(&self.fs, self.mount)).await.ok();
         }
         tracing::debug!("restart: waiting for cached dentries to expire");
         tokio::time::sleep(self.cache.time_until_expiry(self.tracker.ledger())).await;
-        if !reads_dentries && timeout(TRY_FOR, self.expire_dentries()).await.is_err() {
-            return Err("a directory is busy; see 'lunfs locks' and try again later".into());
-        }
         tracing::debug!("restart: moving services away and writing changes in place");
         if !self.services.drain().await {
             return Err("a service has not stopped; see 'lunfs service list'".into());
@@ -140,8 +129,13 @@ impl DaemonRestart {
             Ok(paused_at) => {
                 let protection = announcement.protection.as_ref().ok().copied();
                 announcement.keep();
-                *self.note.lock() =
-                    Some(RestartNote { program, paused_at, protection, locks: Vec::new(), has_orphans: false });
+                *self.note.lock() = Some(RestartNote {
+                    program,
+                    paused_at,
+                    protection,
+                    locks: NoteLocks::default(),
+                    has_orphans: false,
+                });
                 let restart = Arc::clone(self);
                 let close = move || restart.transfer_connection(Ending::Restart);
                 tokio::task::spawn_blocking(close).await.map_err(|error| error.to_string())
@@ -152,24 +146,6 @@ impl DaemonRestart {
                 self.locks.grace.end().await;
                 Err(cause)
             }
-        }
-    }
-
-    /// Ends the long timeouts of dentries, which an older release would neither check nor wait for.
-    async fn expire_dentries(&self) {
-        while let Some(dentries) = self.cache.stored_dentries() {
-            let kernel = self.kernel.clone();
-            let cache = Arc::clone(&self.cache);
-            let expire = move || {
-                for dentry in dentries {
-                    let error = kernel.expire_entry(dentry.parent(), &dentry.name()).err();
-                    if error.is_none_or(|error| error.kind() == std::io::ErrorKind::NotFound) {
-                        cache.note_expired(&dentry);
-                    }
-                }
-            };
-            tokio::task::spawn_blocking(expire).await.ok();
-            tokio::time::sleep(POLL).await;
         }
     }
 
@@ -191,7 +167,7 @@ impl DaemonRestart {
             if let Ok(invalidations) = timeout(limit, quiesce).await {
                 self.check_healthy()?;
                 if let Err(absent) = protection
-                    && (!self.locks.held().is_empty() || self.fs.has_orphans_in_use())
+                    && (!self.tracker.ledger().granted(true).is_empty() || self.fs.has_orphans_in_use())
                 {
                     return Err(format!(
                         "programs hold file locks or deleted files, which {} cannot reserve during a restart; upgrade \
@@ -234,11 +210,7 @@ impl DaemonRestart {
     /// Completes the restart note and stores it in the ledger. The volume must be closed, and no request may run.
     pub(super) fn write_note(&self) {
         let Some(note) = self.note.lock().take() else { return };
-        let note = serde_json::to_vec(&RestartNote {
-            locks: self.locks.held(),
-            has_orphans: self.fs.has_orphans_in_use(),
-            ..note
-        });
+        let note = serde_json::to_vec(&RestartNote { has_orphans: self.fs.has_orphans_in_use(), ..note });
         if let Err(error) = note.map_err(Into::into).and_then(|note| self.tracker.ledger().leave_note(&note)) {
             tracing::error!(%error, "cannot pass the file locks to the new daemon; their descriptors will fail with EIO");
         }
@@ -252,12 +224,17 @@ mod tests {
 
     #[test]
     fn the_json_of_ledger_version_1_is_unchanged() {
+        let note = |locks: &str| {
+            let start = r#"{"program":"/bin/lunfs","paused_at":1,"protection":{"admissions":2,"until":3}"#;
+            format!(r#"{start},"locks":[{locks}],"has_orphans":false}}"#)
+        };
         let lock = r#"{"node":9,"handle":8,"owner":7,"start":0,"end":6,"exclusive":true,"pid":5,"flock":false}"#;
-        let start = r#"{"program":"/bin/lunfs","paused_at":1,"protection":{"admissions":2,"until":3}"#;
-        let note = format!(r#"{start},"locks":[{lock}],"has_orphans":false}}"#);
         let description = r#"{"fs":[7,1],"mount_id":4,"is_fuseblk":true,"volume":[0,0,0,0,0,0,0,0,0,0,0,0,0,0,0,1]}"#;
-        assert_eq!(LEDGER_VERSION, 1);
-        assert_eq!(serde_json::to_string(&serde_json::from_str::<RestartNote>(&note).unwrap()).unwrap(), note);
+        assert_eq!(LEDGER_VERSIONS, [1, 2, 3]);
+        assert_eq!(
+            serde_json::to_string(&serde_json::from_str::<RestartNote>(&note(lock)).unwrap()).unwrap(),
+            note("")
+        );
         let parsed: MountDescription = serde_json::from_str(description).unwrap();
         assert_eq!(serde_json::to_string(&parsed).unwrap(), description);
     }

@@ -113,7 +113,6 @@ impl ActiveMount {
                 kernel: attached.session.notifier()?,
                 cache: Arc::clone(&volume.frontend.cache),
                 locks: volume.frontend.locks()?,
-                recent_option: ["locks", "rdwr"].into_iter().find(|name| plan.options.term(name).is_some()),
                 services: Arc::clone(&services),
                 guardian: Arc::clone(guardian),
                 in_progress: tokio::sync::Mutex::default(),

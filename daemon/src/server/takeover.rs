@@ -181,13 +181,12 @@ pub(crate) async fn inherit(
         revocation.apply(ledger);
     }
     frontend.record_in(ledger);
-    let is_recorded = ledger.is_extended();
     ledger.begin_incarnation();
     let orphans_until = protection.map_or(Tick(0), |protection| protection.until());
     let service = handlers.tracked_service(ledger, is_superseded, orphans_until, pinned);
     let tracker = Arc::new(Tracker::inherit(Arc::clone(ledger), service, frontend.platform.clone(), note.is_some()));
-    let restored: Vec<_> = kept.iter().map(|granted| (granted.handle, granted.lock)).collect();
-    let has_all_locks = tracker.settle_locks(&restored, is_recorded) == 0 && revocation.is_none();
+    let restored: Vec<_> = kept.iter().map(|granted| granted.handle).collect();
+    let has_all_locks = tracker.settle_locks(&restored) == 0 && revocation.is_none();
     let mut report =
         Report { version: env!("CARGO_PKG_VERSION").to_owned(), pid: std::process::id(), ..Report::default() };
     (report.open_files, report.revoked_files) = tracker.count_handles();

@@ -107,15 +107,9 @@ impl KernelCache {
             .saturating_sub(self.env.monotonic())
     }
 
-    /// The dentries with a long timeout, except those involved in a local change in progress. `None`: the ledger has no
-    /// dentries at all.
-    pub fn stored_dentries(&self) -> Option<Vec<Arc<StoredDentry>>> {
+    /// The dentries with a long timeout, except those involved in a local change in progress.
+    pub fn stored_dentries(&self) -> Vec<Arc<StoredDentry>> {
         self.table.lock().stored_dentries()
-    }
-
-    /// Drops the record of `dentry`, because the kernel will look it up again before using it.
-    pub fn note_expired(&self, dentry: &Arc<StoredDentry>) {
-        self.table.lock().note_expired(dentry);
     }
 
     /// While this is set, no reply gets a timeout.

@@ -9,7 +9,6 @@
 
 mod flock;
 mod grace;
-mod held_locks;
 mod lock_releases;
 mod node_flock;
 mod queues;
@@ -39,7 +38,6 @@ use tokio::sync::OnceCell;
 
 use crate::coherence::kernel::Kernel;
 pub use grace::Protection;
-pub use held_locks::HeldLock;
 use lock_releases::Releases;
 pub use turns::Turn;
 use wait_limits::WaitLimits;

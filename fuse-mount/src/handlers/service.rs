@@ -316,9 +316,4 @@ impl Service for Handlers {
             locks.on_release(node, handle).await;
         }
     }
-
-    // For callers that use the released name.
-    fn tell_by(&self, notifier: Notifier) {
-        self.set_notifier(notifier);
-    }
 }

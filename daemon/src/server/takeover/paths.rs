@@ -29,7 +29,7 @@ struct View {
 /// Records the paths in `fs`, which is mounted with the device number `mount`.
 pub(in super::super) fn restore(fs: &Arc<Fs>, cache: &KernelCache, mount: FsId) {
     let inode = |node: FuseNodeId| if node == FuseNodeId::ROOT { Some(fs.root()) } else { InodeNo::new(node.0) };
-    for dentry in cache.stored_dentries().unwrap_or_default() {
+    for dentry in cache.stored_dentries() {
         let target = dentry.target().and_then(|(node, _)| inode(node));
         if let (Some(target), Some(parent)) = (target, inode(dentry.parent())) {
             fs.inherit_path(target, parent, &dentry.name());

@@ -77,7 +77,7 @@ pub(crate) fn release_early(ledger: &Ledger) {
 pub(in super::super) fn recorded_snapshot(ledger: &Ledger) -> Option<MembershipSnapshot> {
     let [epoch, admissions, peers] =
         [HeaderField::Epoch, HeaderField::Admissions, HeaderField::Peers].map(|field| ledger.get(field));
-    (epoch != 0 && ledger.is_extended()).then_some(MembershipSnapshot { epoch, admissions, peers })
+    (epoch != 0).then_some(MembershipSnapshot { epoch, admissions, peers })
 }
 
 /// The parts of a daemon that a reclaim involves.
@@ -90,10 +90,7 @@ pub(super) struct Reclaimer<'a> {
 impl Reclaimer<'_> {
     /// Reclaims the locks in `ledger`. A file keeps all its locks or none. `note` is present after a restart.
     pub(super) async fn run(&self, ledger: &Ledger, note: Option<&RestartNote>) -> Reclaimed {
-        let all = match note {
-            Some(note) if !ledger.is_extended() => note.locks.iter().map(|held| held.granted()).collect(),
-            _ => ledger.granted(note.is_some()),
-        };
+        let all = ledger.granted(note.is_some());
         let protection = note.and_then(|note| note.protection);
         let deadline = &Mutex::new(self.clock.now().after(RECLAIM_MAX));
         let mut files = BTreeMap::<u64, Vec<GrantedLock>>::new();

@@ -108,21 +108,9 @@ impl CacheTable {
         Some(TIMEOUT_LONG)
     }
 
-    pub(in super::super) fn stored_dentries(&self) -> Option<Vec<Arc<StoredDentry>>> {
-        self.dentries.retention.store.as_ref().filter(|store| store.count() > 0)?;
+    pub(in super::super) fn stored_dentries(&self) -> Vec<Arc<StoredDentry>> {
         let own = self.dentries.with_records.iter().filter_map(|node| Some(&self.directory(*node)?.records));
         let records = own.chain(self.dentries.retention.inherited.values()).flat_map(DentryRecords::values);
-        Some(records.filter_map(|record| record.stored.clone()).collect())
-    }
-
-    pub(in super::super) fn note_expired(&mut self, dentry: &Arc<StoredDentry>) {
-        let parent = dentry.parent();
-        let name = dentry.name();
-        let own = self.inodes.get_mut(&parent).and_then(|inode| Some(&mut inode.dentries.directory.as_mut()?.records));
-        for records in own.into_iter().chain(self.dentries.retention.inherited.get_mut(&parent)) {
-            if records.get(&*name).and_then(|record| record.stored.as_ref()).is_some_and(|it| Arc::ptr_eq(it, dentry)) {
-                records.remove(&*name);
-            }
-        }
+        records.filter_map(|record| record.stored.clone()).collect()
     }
 }

@@ -8,7 +8,7 @@
 //!   and cleared first.
 //! * A record is written before the reply that it describes. A crash in between leaks a reference, and never loses one.
 //! * The layout is an interface between releases, because `lunfs restart` passes the ledger to a newer daemon. A change
-//!   needs a new [`VERSION`], unless older daemons can ignore it, as they do the [`Ledger::EXTENSION`].
+//!   needs a new [`VERSION`], unless the daemon of the previous release can ignore it.
 //!
 //! The file is a sequence of chunks of 64-bit words. The first chunk is the header; each other one holds records of one
 //! [`LedgerTable`].
@@ -32,6 +32,8 @@ use parking_lot::Mutex;
 use rustix::fs::{MemfdFlags, Mode, OFlags, memfd_create};
 use rustix::mm::{MapFlags, ProtFlags};
 use rustix::mount::{FsMountFlags, FsOpenFlags, MountAttrFlags, fsconfig_create, fsmount, fsopen};
+
+use crate::previous_release;
 
 pub use dentries::{DentryStore, StoredDentry};
 pub(super) use requests::{RequestSlot, state};
@@ -64,7 +66,7 @@ pub enum HeaderField {
     DescriptionBytes,
     /// The end of the spill file. The guardian appends requests while the exiting daemon appends its note.
     SpilledBytes,
-    /// One more than the incarnation of the last daemon that has maintained the [`Ledger::EXTENSION`].
+    /// Only release 0.5.0 reads this; see [`previous_release::keep_tables`].
     ExtendedUntil,
     /// When the latest loss was found, in seconds since 1970; 0 if none is on record.
     LostAt,
@@ -74,10 +76,9 @@ pub enum HeaderField {
     LostUnlisted,
     /// Nonzero while programs are refused after a loss; `tracker/losses.rs` defines the values.
     Refusal,
-    /// Release 0.2.0 exempts the control groups above this ID from a refusal, unless it is 0.
-    NewestGroup,
     /// Nonzero: the disk may have lost its cache, so even completed writes count as lost unless they were flushed.
-    DiskCacheMayBeLost,
+    /// The word before this one is unused.
+    DiskCacheMayBeLost = Self::Refusal as isize + 2,
     /// The last epoch in which the node certainly held its file locks; 0 while the next fields change.
     Epoch,
     /// The number of incarnations that the cluster had admitted by that epoch, and of its other members.
@@ -87,7 +88,7 @@ pub enum HeaderField {
     Crashed,
     /// Nonzero: the kernel sends no OPEN, so each file that it has cached may be open.
     OmitsOpens,
-    /// The first of the five words of [`Ledger::durable`]. An older daemon leaves them unchanged, and they stay valid.
+    /// The first of the five words of [`Ledger::durable`].
     Durable,
     /// The PID of a new daemon whose mount waits for a peer to replay a journal; otherwise 0.
     AwaitsReplay = Self::Durable as isize + 5,
@@ -107,7 +108,7 @@ pub(super) enum LedgerTable {
     Dentries,
     /// Dentries whose names do not fit into the previous table.
     WideDentries,
-    /// Shipped changes. A restart waits for their requests, so an older daemon never inherits one.
+    /// Shipped changes.
     Calls,
 }
 
@@ -223,12 +224,6 @@ struct Pools {
 }
 
 impl Ledger {
-    /// The version number of the fields from [`HeaderField::ExtendedUntil`] on and of the tables of locks, subjects and
-    /// processes. A release that maintains them lists this number among its ledger versions.
-    pub const EXTENSION: u64 = control::LEDGER_VERSIONS[1];
-    /// The same for the tables of dentries. They must be empty before a release without this number takes over.
-    pub const DENTRIES: u64 = control::LEDGER_VERSIONS[2];
-
     /// An empty ledger, owned by this process.
     ///
     /// # Errors
@@ -253,7 +248,7 @@ impl Ledger {
     fn create_in([file, spill]: [File; 2]) -> io::Result<Self> {
         let ledger = Self { header: append_chunk(&file, 0)?, file, spill, pools: Mutex::default() };
         ledger.set(HeaderField::Version, VERSION);
-        ledger.set(HeaderField::ExtendedUntil, 1);
+        previous_release::keep_tables(&ledger, 0);
         ledger.set(HeaderField::Owner, std::process::id().into());
         Ok(ledger)
     }
@@ -313,28 +308,13 @@ impl Ledger {
         for field in HeaderField::Incarnation as usize..=HeaderField::Durable as usize {
             self.header.set(field, 0);
         }
-        self.set(HeaderField::ExtendedUntil, 1);
+        previous_release::keep_tables(self, 0);
     }
 
-    /// Whether the previous daemon has maintained the [`Ledger::EXTENSION`].
-    pub fn is_extended(&self) -> bool {
-        self.get(HeaderField::ExtendedUntil) > self.get(HeaderField::Incarnation)
-    }
-
-    /// Makes this process the next daemon. Discards the extension if an older release has not maintained it.
+    /// Makes this process the next daemon.
     pub fn begin_incarnation(&self) {
-        if !self.is_extended() {
-            for table in [LedgerTable::Locks, LedgerTable::Subjects, LedgerTable::Processes] {
-                for record in self.records(table) {
-                    self.free(table, record);
-                }
-            }
-            for field in HeaderField::LostAt as usize..=HeaderField::Peers as usize {
-                self.header.set(field, 0);
-            }
-        }
         let incarnation = self.get(HeaderField::Incarnation) + 1;
-        self.set(HeaderField::ExtendedUntil, incarnation + 1);
+        previous_release::keep_tables(self, incarnation);
         self.set(HeaderField::Incarnation, incarnation);
     }
 
@@ -584,6 +564,13 @@ mod tests {
         assert_eq!(read(&daemon.spill, first, 5).unwrap(), b"first");
         assert_eq!(read(&daemon.spill, second, 6).unwrap(), b"second");
         assert_eq!(guardian.note().unwrap(), b"note");
+    }
+
+    #[test]
+    fn the_words_of_the_header_keep_their_positions() {
+        use HeaderField::{AwaitsReplay, DiskCacheMayBeLost, Durable, ExtendedUntil, Refusal};
+        let positions = [ExtendedUntil, Refusal, DiskCacheMayBeLost, Durable, AwaitsReplay].map(|field| field as usize);
+        assert_eq!(positions, [11, 15, 17, 23, 28]);
     }
 
     #[test]

@@ -4,6 +4,7 @@ use std::collections::HashSet;
 
 use fuse::FuseNodeId;
 
+use crate::previous_release;
 use crate::programs::{Author, ProgramId};
 use crate::takeover::ledger::{Ledger, LedgerRecord, LedgerTable};
 
@@ -24,19 +25,12 @@ const IS_SERVICE: u64 = 1 << 8;
 
 /// The `PID` word of a control group's record. `DETAIL` is then the group's ID.
 const GROUP: u32 = (1 << 22) + 4;
-/// The `DETAIL` word of a process's record. Release 0.3.0 reads it as a time at which the process was running.
-pub(super) const ANY_TIME: u64 = (1 << 40) - 1;
-pub(super) const PID_BITS: u32 = 24;
-/// The words and bits at which release 0.3.0 records an author's ancestors.
-const ANCESTORS: [(usize, u32); 4] = [(PID, 40), (ROLE, 40), (DETAIL, 40), (ROLE, 16)];
-
-pub(super) fn pid_in(word: u64) -> u32 {
-    u32::try_from(word % (1 << PID_BITS)).unwrap_or(0)
-}
+/// The low bits of the `PID` word. A record that a mount has kept across several releases can have others set.
+const PID_MASK: u64 = (1 << 24) - 1;
 
 pub(super) fn record(ledger: &Ledger, id: ProgramId, is_service: bool, role: u64, subject: u64) -> LedgerRecord {
     let (pid, detail) = match id {
-        ProgramId::Process(pid) => (pid, ANY_TIME),
+        ProgramId::Process(pid) => (pid, previous_release::PROCESS_DETAIL),
         ProgramId::Group(id) => (GROUP, id),
     };
     ledger.insert(LedgerTable::Processes, &[pid.into(), role + u64::from(is_service) * IS_SERVICE, detail, subject])
@@ -51,12 +45,8 @@ pub(super) fn record_all(ledger: &Ledger, author: &Author, role: u64, subject: u
 }
 
 pub(super) fn read(record: LedgerRecord) -> Author {
-    let pid = pid_in(record.get(PID));
-    let ancestors = ANCESTORS.map(|(word, shift)| pid_in(record.get(word) >> shift));
-    let program = match pid {
-        GROUP => [ProgramId::Group(record.get(DETAIL))].into(),
-        _ => [pid].into_iter().chain(ancestors).filter(|pid| *pid != 0).map(ProgramId::Process).collect(),
-    };
+    let pid = u32::try_from(record.get(PID) & PID_MASK).unwrap_or(0);
+    let program = [if pid == GROUP { ProgramId::Group(record.get(DETAIL)) } else { ProgramId::Process(pid) }].into();
     Author { pid, program, is_service: record.get(ROLE) & IS_SERVICE != 0, ..Author::default() }
 }
 

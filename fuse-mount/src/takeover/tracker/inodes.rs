@@ -17,6 +17,7 @@ use super::changes::Changes;
 use super::locks::{self, RecordedLocks};
 use super::losses::Losses;
 use super::subject::{LossSubject, PENDING};
+use crate::previous_release;
 use crate::programs::Author;
 use crate::takeover::ledger::{HeaderField, Ledger, LedgerRecord, LedgerTable, RequestSlot, state};
 use crate::takeover::{DIRECTORY_LOCK, GrantedLock, InheritedInode, UnsyncedState};
@@ -33,15 +34,12 @@ pub(super) mod unsettled;
 /// The bits of a node ID that hold the inode number. No disk has more blocks.
 const NUMBER_BITS: u32 = 55;
 
-/// The words of inode records (`ID`, `FLAGS`, `GENERATION`, `LOOKUPS`) and of handle records (`ID`, `FLAGS`, `NODE`,
-/// `MAPPER`).
+/// The words of inode records (`ID`, `FLAGS`, `GENERATION`, `LOOKUPS`) and of handle records (`ID`, `FLAGS`, `NODE`).
 const ID: usize = 0;
 const FLAGS: usize = 1;
 const GENERATION: usize = 2;
 const LOOKUPS: usize = 3;
 const NODE: usize = 2;
-/// The process that has opened the file for reading and writing. Release 0.3.0 has no other record of its program.
-const MAPPER: usize = 3;
 
 /// Inode flag: it may have changes that are not on the disk.
 const UNSYNCED: u64 = 1;
@@ -73,7 +71,7 @@ const UNCONFIRMED: u64 = 8;
 const REFUSED: u64 = 32;
 /// Handle flag during a refusal: it was open when its file lost changes or locks.
 const AT_LOSS: u64 = 64;
-/// Handle flag during a refusal: no refused program has its file open for writing. Release 0.2.0 never sets this.
+/// Handle flag during a refusal: no refused program has its file open for writing.
 const CLEARED: u64 = 128;
 /// Handle flag: it has lost a file lock, so every program of the node is refused.
 const LOST_LOCK: u64 = 256;
@@ -529,7 +527,7 @@ impl Inodes {
 
     pub(super) fn open(&mut self, id: FuseNodeId, handle: u64, is_writable: bool, mapper: Option<&Author>) -> Opening {
         let flags = if is_writable { WRITABLE | UNCONFIRMED } else { UNCONFIRMED };
-        let process = mapper.map_or(0, |it| authors::ANY_TIME << authors::PID_BITS | u64::from(it.pid));
+        let process = previous_release::opener_word(mapper);
         let mapper =
             mapper.map(|it| authors::record_all(&self.ledger, it, authors::MAPPER, handle)).unwrap_or_default();
         let record = self.ledger.insert(LedgerTable::Handles, &[handle, flags, id.0, process]);

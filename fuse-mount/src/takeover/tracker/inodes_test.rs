@@ -21,7 +21,7 @@ fn with_open_file() -> Inodes {
 
 fn crash(inodes: &Inodes) -> Inodes {
     let mut next = successor(inodes, false);
-    next.settle_locks(&[], true);
+    next.settle_locks(&[]);
     next
 }
 
@@ -173,7 +173,7 @@ fn only_a_lock_that_is_still_held_revokes_handles() {
     next.lock(READER, AdvisoryLock { kind: LockKind::Unlock, end: 18, ..LOCK });
 
     let mut restarted = successor(&next, true);
-    restarted.settle_locks(&[(READER, LOCK)], true);
+    restarted.settle_locks(&[READER]);
     assert_eq!(restarted.count_handles(), (2, 0));
     assert_eq!(crash(&restarted).count_handles(), (2, 2));
 }

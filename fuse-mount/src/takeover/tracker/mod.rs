@@ -28,7 +28,7 @@ use std::time::Duration;
 use calls::Calls;
 use fuse::native::intercept::{Interceptor, RequestExecutor};
 use fuse::native::{Opcode, StoppableThreads};
-use fuse::{AdvisoryLock, Errno, FuseNodeId};
+use fuse::{Errno, FuseNodeId};
 use futures_util::StreamExt;
 use holders::HolderReport;
 use inodes::{Adoption, Inodes, untagged};
@@ -201,10 +201,10 @@ impl Tracker {
         &self.ledger
     }
 
-    /// Records the loss of all file locks except `restored`, which are given with their handles. `is_recorded`: the
-    /// ledger has them already. Returns the number of files that have lost locks.
-    pub fn settle_locks(&self, restored: &[(u64, AdvisoryLock)], is_recorded: bool) -> usize {
-        self.inodes.lock().settle_locks(restored, is_recorded)
+    /// Records the loss of all file locks, except on the files of the `restored` handles. Returns the number of files
+    /// that have lost locks.
+    pub fn settle_locks(&self, restored: &[u64]) -> usize {
+        self.inodes.lock().settle_locks(restored)
     }
 
     /// The number of open descriptions, and of those that are revoked.

@@ -61,7 +61,6 @@ impl Tracker {
     /// Finds the programs that have lost changes or locks on `device`, and refuses them. Blocks for at most
     /// `SEARCH_MAX`, after which the search continues in the background.
     pub fn enforce(self: &Arc<Self>, device: DeviceNumber) {
-        self.ledger.set(HeaderField::NewestGroup, 0);
         let tracker = Arc::clone(self);
         let (done, is_done) = mpsc::channel();
         let search = move || {

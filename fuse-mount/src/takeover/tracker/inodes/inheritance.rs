@@ -5,7 +5,7 @@
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 
-use fuse::{AdvisoryLock, FuseNodeId};
+use fuse::FuseNodeId;
 
 use super::super::authors;
 use super::super::changes::Changes;
@@ -14,10 +14,10 @@ use super::super::losses::Losses;
 use super::super::subject::{ENFORCED, ENTRY, LOST_CHANGES, LOST_LOCKS, REMOVED, hash};
 use super::sync_errors::SyncErrors;
 use super::{
-    AT_LOSS, FLAGS, GENERATION, HAS_LOSS, Handle, ID, Inodes, LOCKED, LOOKUPS, LOST_LOCK, MAPPER, NEW, STALE,
-    TrackedInode, UNSYNCED, WRITABLE, untagged,
+    AT_LOSS, FLAGS, GENERATION, HAS_LOSS, Handle, ID, Inodes, LOCKED, LOOKUPS, LOST_LOCK, NEW, STALE, TrackedInode,
+    UNSYNCED, WRITABLE, untagged,
 };
-use crate::programs::ProgramId;
+use crate::previous_release;
 use crate::takeover::ledger::{HeaderField, Ledger, LedgerRecord, LedgerTable};
 
 impl Inodes {
@@ -61,8 +61,7 @@ impl Inodes {
             );
         }
         all.load_handles();
-        // Before release 0.6.0, the errors of syncs outlived `lunfs clear`.
-        if all.ledger.get(HeaderField::LostAt) == 0 {
+        if previous_release::may_have_cleared_sync_errors(&all.ledger) {
             all.clear_sync_errors();
         }
         all.settle_changes(is_synced);
@@ -78,11 +77,7 @@ impl Inodes {
             mappers.entry(handle).or_default().push(record);
         }
         for record in self.ledger.records(LedgerTable::Handles) {
-            let handle = record.get(ID);
-            let pid = authors::pid_in(record.get(MAPPER));
-            let of_old_release =
-                || authors::record(&self.ledger, ProgramId::Process(pid), false, authors::MAPPER, handle);
-            let mapper = mappers.remove(&handle).unwrap_or_else(|| Vec::from_iter((pid != 0).then(of_old_release)));
+            let mapper = mappers.remove(&record.get(ID)).unwrap_or_default();
             self.insert_handle(Handle::new(record, mapper));
         }
         self.ledger.free_all(LedgerTable::Processes, mappers.into_values().flatten());
@@ -150,11 +145,11 @@ impl Inodes {
         }
     }
 
-    /// Ends the file locks of the previous daemon, except on the files of `restored`. Returns the number of files that
-    /// have lost locks.
-    pub(in super::super) fn settle_locks(&mut self, restored: &[(u64, AdvisoryLock)], is_recorded: bool) -> usize {
+    /// Ends the file locks of the previous daemon, except on the files of the `restored` handles. Returns the number of
+    /// files that have lost locks.
+    pub(in super::super) fn settle_locks(&mut self, restored: &[u64]) -> usize {
         let kept: HashSet<FuseNodeId> =
-            restored.iter().filter_map(|(handle, _)| self.handles.get(handle).map(Handle::node)).collect();
+            restored.iter().filter_map(|handle| self.handles.get(handle).map(Handle::node)).collect();
         let is_locked = |handle: &&Handle| handle.has(LOCKED) || self.has_locks(handle.node());
         let locked: HashSet<FuseNodeId> = self.handles.values().filter(is_locked).map(Handle::node).collect();
         let lost: BTreeSet<FuseNodeId> = locked.difference(&kept).copied().collect();
@@ -172,11 +167,6 @@ impl Inodes {
                 self.lost_locks.insert(holder.get(ID));
             }
             self.end_locks(id);
-        }
-        if !is_recorded {
-            for (handle, lock) in restored.iter() {
-                self.lock(*handle, *lock);
-            }
         }
         lost.len()
     }

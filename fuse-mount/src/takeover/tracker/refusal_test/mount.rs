@@ -122,7 +122,7 @@ impl Mount {
         self.ledger.begin_incarnation();
         let service = Arc::new(self.machine.clone());
         self.tracker = Arc::new(Tracker::inherit(Arc::clone(&self.ledger), service, host(&self.machine), is_synced));
-        self.tracker.settle_locks(&kept.map(|handle| (handle, FLOCK)).collect::<Vec<_>>(), true);
+        self.tracker.settle_locks(&Vec::from_iter(kept));
         if self.tracker.has_new_loss() {
             self.tracker.enforce((0, 0));
         }
