@@ -43,9 +43,12 @@ pub enum RestartError {
     /// The daemon cannot be reached, or has refused. It goes on serving.
     #[error(transparent)]
     Control(#[from] ControlError),
-    /// The daemon lacks the command.
-    #[error("the daemon is of an older lunfs release; unmount the volume and mount it again")]
-    OldDaemon,
+    /// This daemon or a peer has the given release, which precedes 0.5.0. The daemon goes on serving.
+    #[error(
+        "this node or a peer runs lunfs {0}, which this program can neither replace nor join; upgrade that node to \
+         0.5.0 first, or unmount the volume on all nodes and mount it again"
+    )]
+    OldRelease(String),
     /// The path of this program is unknown.
     #[error("cannot locate the lunfs executable")]
     Program(#[source] std::io::Error),
@@ -66,12 +69,12 @@ pub enum RestartError {
 /// [`RestartError`]
 pub fn restart(spec: &Path) -> Result<(PathBuf, Takeover), RestartError> {
     let old = Daemon::of(spec)?;
+    check_releases(&old)?;
     let program = std::env::current_exe().map_err(RestartError::Program)?;
     let request =
         ExtendedCommand::Restart { program: program.clone(), ledger_versions: control::LEDGER_VERSIONS.into() };
     let _reporting = progress::report(|| Some("for the daemon to restart; see 'journalctl -t lunfs'".to_owned()));
     match old.call_extended(request) {
-        Err(error) if error.is_unknown_command() => return Err(RestartError::OldDaemon),
         // It may exit before it has sent the reply.
         Ok(_) | Err(ControlError::Unreachable { .. }) if old.is_exiting() => {}
         result => drop(result?),
@@ -94,6 +97,20 @@ pub fn restart(spec: &Path) -> Result<(PathBuf, Takeover), RestartError> {
         std::thread::sleep(POLL);
     }
     Err(RestartError::Pending)
+}
+
+/// Refuses a restart of or beside a release before 0.5.0. Such a daemon would accept the request and exit, and the
+/// mount would lose its file locks when the new daemon fails.
+fn check_releases(daemon: &Daemon) -> Result<(), RestartError> {
+    let versions = match daemon.roster() {
+        Ok(roster) => roster.versions,
+        Err(error) if error.is_unknown_command() => return Err(RestartError::OldRelease("0.1.0".to_owned())),
+        // The mount has no cluster, and the refusal of the restart says so.
+        Err(ControlError::Refused { .. }) => return Ok(()),
+        Err(error) => return Err(error.into()),
+    };
+    let is_old = |version: &String| ["0.1.", "0.2.", "0.3.", "0.4."].iter().any(|it| version.starts_with(it));
+    versions.into_values().find(is_old).map_or(Ok(()), |version| Err(RestartError::OldRelease(version)))
 }
 
 impl Daemon {
