@@ -5,7 +5,9 @@ use std::path::Path;
 
 use control::faults::Faults;
 use control::fence::FenceReport;
+use control::quotas::QuotaUsage;
 use control::roster::Roster;
+use control::symptoms::Symptoms;
 use control::{ExtendedCommand, NodeState, NodeStatus, Nodes};
 use mounts::client::Daemon;
 use mounts::mountinfo::Mount;
@@ -26,6 +28,10 @@ pub struct Replies {
     /// The roster, with its texts escaped. A daemon of 0.1.0 has none, so this then holds only that daemon's version
     /// and the nodes in standby.
     pub roster: Roster,
+    /// The symptoms that affect all programs on the node.
+    pub symptoms: Symptoms,
+    /// The quotas that are at their limit. Only [`ask_with_quotas`] finds them.
+    pub full_quotas: Vec<QuotaUsage>,
 }
 
 /// Sends the status requests to `daemon`. Fails only if the daemon reports that every access to its mount fails; the
@@ -35,7 +41,7 @@ pub fn ask(daemon: &Daemon) -> Result<Replies, String> {
         return Err(escape(cause.as_bytes()));
     }
     // Each request may wait for the same failed peer or disk, so they run concurrently.
-    let (nodes, mut services, faults, symptoms) = std::thread::scope(|scope| {
+    let (nodes, services, faults, symptoms) = std::thread::scope(|scope| {
         let services = scope.spawn(|| Services::of(daemon));
         let faults = scope.spawn(|| faults::of_daemon(daemon));
         let symptoms = scope.spawn(|| daemon.symptoms().unwrap_or_default());
@@ -52,9 +58,8 @@ pub fn ask(daemon: &Daemon) -> Result<Replies, String> {
     // An older daemon does not report on fencing.
     let fencing = daemon.fencing().unwrap_or_default();
     roster.standby = services.standby();
-    services.symptoms = symptoms;
     let faults = faults.filter(|_| report.is_ok());
-    Ok(Replies { report, services, fencing, faults, roster })
+    Ok(Replies { report, services, fencing, faults, roster, symptoms, full_quotas: Vec::new() })
 }
 
 /// As [`ask`], and also finds the full quotas. That scans the quota file, which is too costly for each refresh of the
@@ -63,7 +68,7 @@ pub fn ask_with_quotas(daemon: &Daemon) -> Result<Replies, String> {
     std::thread::scope(|scope| {
         let full = scope.spawn(|| quotas::full(daemon));
         let mut replies = ask(daemon)?;
-        replies.services.full_quotas = full.join().unwrap_or_default();
+        replies.full_quotas = full.join().unwrap_or_default();
         Ok(replies)
     })
 }
@@ -73,7 +78,7 @@ pub type Report = Result<Option<Nodes>, String>;
 
 /// The problems of the mount on `place`, and the summary to show if there are none.
 pub fn assess(place: &str, device: &Path, replies: &Replies) -> (Vec<Problem>, String) {
-    let Replies { report, services, fencing, faults, roster } = replies;
+    let Replies { report, services, fencing, faults, roster, symptoms, full_quotas } = replies;
     let mut problems = match report {
         Ok(Some(nodes)) => problems(nodes, place),
         Ok(None) => Vec::new(),
@@ -82,13 +87,13 @@ pub fn assess(place: &str, device: &Path, replies: &Replies) -> (Vec<Problem>, S
             vec![Problem { health: Health::Unknown, summary, detail: error.clone() }]
         }
     };
-    problems.extend(symptoms::describe(&services.symptoms, place, !problems.is_empty()).into_iter().map(Problem::from));
+    problems.extend(symptoms::describe(symptoms, place, !problems.is_empty()).into_iter().map(Problem::from));
     problems.extend(services.problems(place));
     problems.extend(roster::problems(roster, place));
     if let Some(faults) = faults {
         add_faults(&mut problems, faults, place, &shell::word(device));
     }
-    problems.extend(symptoms::risks(&services.symptoms, place).into_iter().map(|(_, risk)| risk.into()));
+    problems.extend(symptoms::risks(symptoms, place).into_iter().map(|(_, risk)| risk.into()));
     problems.extend(fencing.problems.iter().map(|detail| Problem {
         health: Health::Degraded,
         summary: "fencing is incomplete".to_owned(),
@@ -114,12 +119,8 @@ pub fn assess(place: &str, device: &Path, replies: &Replies) -> (Vec<Problem>, S
     } else {
         String::new()
     };
-    let remarks: String = services
-        .remark()
-        .into_iter()
-        .chain(quotas::remark(&services.full_quotas))
-        .map(|remark| format!("; {remark}"))
-        .collect();
+    let remarks: String =
+        services.remark().into_iter().chain(quotas::remark(full_quotas)).map(|remark| format!("; {remark}")).collect();
     (problems, healthy + &remark + &remarks)
 }
 
@@ -133,7 +134,7 @@ pub fn fencing_warnings(fencing: &FenceReport) -> Vec<String> {
 /// The warning about full quotas, after [`ask_with_quotas`].
 #[must_use]
 pub fn quota_warnings(replies: &Replies, place: &str) -> Vec<String> {
-    quotas::warning(&replies.services.full_quotas, place).into_iter().collect()
+    quotas::warning(&replies.full_quotas, place).into_iter().collect()
 }
 
 /// A warning for each node that a service lists although it is neither mounted nor offline, as after a typing error.

@@ -1,7 +1,5 @@
 //! The state and the problems of services.
 
-use control::quotas::QuotaUsage;
-use control::symptoms::{LastScrub, Memory, Symptoms};
 use mounts::client::{ControlError, Daemon};
 use rustix::io::Errno;
 use service::admin::{Failure, Item, Overview, Report};
@@ -15,32 +13,9 @@ use crate::text::escape;
 pub struct Services {
     pub overview: Overview,
     error: Option<String>,
-    /// The symptoms that affect all programs on the node, whether or not they are services. They are here because
-    /// `Replies` cannot gain a field: other crates construct it.
-    pub(super) symptoms: Symptoms,
-    /// The quotas that are at their limit. They are here for the same reason.
-    pub(super) full_quotas: Vec<QuotaUsage>,
 }
 
 impl Services {
-    /// Whether the daemon commits each change, because sync(2) does not reach it.
-    #[must_use]
-    pub const fn commits_each_change(&self) -> bool {
-        self.symptoms.commits_each_change
-    }
-
-    /// The memory use of the daemon.
-    #[must_use]
-    pub const fn memory(&self) -> Option<Memory> {
-        self.symptoms.memory
-    }
-
-    /// The latest scrub that any node has completed.
-    #[must_use]
-    pub const fn last_scrub(&self) -> Option<&LastScrub> {
-        self.symptoms.last_scrub.as_ref()
-    }
-
     /// Queries the services of `daemon`. Only invalid definitions count as an error. After any other error, the daemon
     /// has no services, or the status of the nodes explains it.
     pub(crate) fn of(daemon: &Daemon) -> Self {

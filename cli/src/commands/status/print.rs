@@ -29,7 +29,7 @@ pub(super) fn show_mount(
     device: &Path,
     replies: &Replies,
 ) -> io::Result<Health> {
-    let Replies { report, services, fencing, faults, roster } = replies;
+    let Replies { report, services, fencing, faults, roster, symptoms, .. } = replies;
     let location = escape(mounted_on.as_os_str().as_encoded_bytes());
     let place = shell::word(mounted_on);
     let (problems, healthy) = assess(&place, device, replies);
@@ -42,7 +42,7 @@ pub(super) fn show_mount(
     faults.iter().try_for_each(|faults| show_faults(out, "faults", faults))?;
     let maintenance = maintenance_warnings(&services.overview, &place);
     let slow = "sync(2) does not reach this mount, so it commits each change, which is slow. See: lunfs doctor";
-    let sync_warnings = Vec::from_iter(services.commits_each_change().then(|| slow.to_owned()));
+    let sync_warnings = Vec::from_iter(symptoms.commits_each_change.then(|| slow.to_owned()));
     let warnings = [
         maintenance,
         quota_warnings(replies, &place),
@@ -57,14 +57,14 @@ pub(super) fn show_mount(
     match report {
         Ok(Some(nodes)) => {
             show_fencing(out, &nodes.fencing)?;
-            show_last_scrub(out, services.last_scrub())?;
+            show_last_scrub(out, symptoms.last_scrub.as_ref())?;
             show_membership(out, nodes, fencing.dead_after_ms)?;
         }
         Ok(None) => out.field("shared", Explained(false, "the volume has no cluster area".to_owned()))?,
         Err(_) => {}
     }
     out.field("device", escape(device.as_os_str().as_encoded_bytes()))?;
-    services.memory().map_or(Ok(()), |memory| show_memory(out, memory))?;
+    symptoms.memory.map_or(Ok(()), |memory| show_memory(out, memory))?;
     out.end().map(|()| summarize(&problems, &healthy).0)
 }
 
@@ -292,8 +292,9 @@ mod tests {
     fn printed(json: bool, report: &Report) -> String {
         let mut bytes = Vec::new();
         let mut out = Printer::on(&mut bytes, Format { json });
-        let (services, fencing) = Default::default();
-        let replies = Replies { report: report.clone(), services, fencing, faults: None, roster: Roster::default() };
+        let (services, fencing, roster, symptoms, full_quotas) = Default::default();
+        let replies =
+            Replies { report: report.clone(), services, fencing, faults: None, roster, symptoms, full_quotas };
         show_mount(&mut out, Path::new("/m"), Path::new("/dev/x"), &replies).unwrap();
         let _exit_code = out.finish().unwrap();
         String::from_utf8(bytes).unwrap()
