@@ -90,6 +90,10 @@ impl<S: Service> SteppedSession<S> {
             || self.transport.serve(slot.receipt(), (&mut buffer, request.len()))
     }
 
+    pub fn check_invariants(&self) {
+        self.tracker.check_invariants();
+    }
+
     pub fn id_of(&self, node: FuseNodeId) -> Option<FuseNodeId> {
         self.tracker.id_of(node)
     }

@@ -466,6 +466,13 @@ impl Ledger {
         }
     }
 
+    /// The number of allocated records of a [complete](Ledger::is_complete) ledger, without reading them.
+    pub(super) fn count(&self, table: LedgerTable) -> usize {
+        let pools = self.pools.lock();
+        let chunks = pools.chunks.iter().filter(|chunk| chunk.get(0) == table.tag()).count();
+        (chunks * (CHUNK_WORDS / table.words() - 1)).saturating_sub(pools.free[table as usize].len())
+    }
+
     /// The records that are in use.
     pub(super) fn records(&self, table: LedgerTable) -> Vec<LedgerRecord> {
         self.pools.lock().records(table).filter(|record| record.get(table.key()) != 0).collect()

@@ -24,6 +24,7 @@ use crate::takeover::{DIRECTORY_LOCK, GrantedLock, InheritedInode, UnsyncedState
 
 mod directory_locks;
 mod inheritance;
+mod invariants;
 pub(super) mod inventory;
 mod open_directories;
 mod refused_handles;

@@ -22,10 +22,12 @@ fn with_open_file() -> Inodes {
 fn crash(inodes: &Inodes) -> Inodes {
     let mut next = successor(inodes, false);
     next.settle_locks(&[]);
+    next.check_invariants();
     next
 }
 
 fn successor(inodes: &Inodes, is_synced: bool) -> Inodes {
+    inodes.check_invariants();
     let ledger = inodes.ledger.inherited();
     ledger.begin_incarnation();
     Inodes::load(Arc::new(ledger), is_synced)
@@ -39,6 +41,15 @@ fn change(inodes: &mut Inodes) {
     inodes.begin_change(FILE);
     inodes.changes.acknowledge(FILE, 10, || b"/file".to_vec());
     inodes.end_change(FILE);
+}
+
+#[test]
+#[cfg(debug_assertions)]
+#[should_panic(expected = "the ledger does not have 2 records in Handles")]
+fn a_record_that_the_table_lacks_violates_an_invariant() {
+    let inodes = with_open_file();
+    inodes.ledger.insert(LedgerTable::Handles, &[24, 0, FILE.0, 0]);
+    inodes.check_invariants();
 }
 
 #[test]

@@ -391,4 +391,17 @@ impl Tracker {
     pub fn is_closed(&self) -> bool {
         *self.intake.read() == IntakeMode::Closed
     }
+
+    /// Checks the tables against the ledger, unless it belongs to the next process. For simulations, between two steps.
+    pub(super) fn check_invariants(&self) {
+        if cfg!(debug_assertions) && self.ledger.is_complete() {
+            self.update(|inodes| {
+                inodes.check_invariants();
+                invariant!(
+                    self.has_aliases.load(Ordering::Relaxed) || !inodes.has_aliases(),
+                    "notifications would miss an inode that has an alias"
+                );
+            });
+        }
+    }
 }

@@ -85,6 +85,7 @@ impl Daemon {
         on_attached();
         start_tasks.await;
         session.replay();
+        session.check_invariants();
         kernel.set_reader(Reader::Daemon(Arc::downgrade(&session)));
         Ok(Self { process, kernel, _host: host, node, fs, session, guardian })
     }

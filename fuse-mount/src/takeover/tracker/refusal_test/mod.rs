@@ -306,6 +306,7 @@ fn exactly_the_programs_that_have_lost_something_are_refused() {
         let mut run = Run::new(seed);
         for _ in 0..STEPS {
             run.step();
+            run.mount.tracker.check_invariants();
         }
         run.finish();
         refusals.fetch_add(run.refusals, std::sync::atomic::Ordering::Relaxed);

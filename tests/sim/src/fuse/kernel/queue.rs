@@ -77,7 +77,11 @@ impl Kernel {
         drop(queue);
         self.progress.notify_waiters();
         match reader {
-            Reader::Daemon(session) => assert!(session.upgrade().unwrap().receive(&bytes), "malformed {opcode}"),
+            Reader::Daemon(session) => {
+                let session = session.upgrade().unwrap();
+                assert!(session.receive(&bytes), "malformed {opcode}");
+                session.check_invariants();
+            }
             Reader::Guardian(standby) => standby.upgrade().unwrap().step(&bytes),
             Reader::None => {}
         }
