@@ -32,8 +32,6 @@ const POLL: Duration = Duration::from_millis(50);
 const STUCK_AFTER: Duration = Duration::from_millis(200);
 /// If no file has been invalidated for this long, the invalidation fails, and the guardian aborts the connection.
 const GIVE_UP_AFTER: Duration = Duration::from_secs(5);
-/// The position of the lock owner among the arguments of FLUSH.
-const FLUSH_OWNER: usize = 2;
 /// The number of threads that invalidate pages. With several, one blocked file does not hold up the others.
 const INVALIDATORS: usize = 8;
 /// The largest file offset. The kernel's offsets are signed.
@@ -309,7 +307,7 @@ impl StandbyState {
             Opcode::FORGET | Opcode::BATCH_FORGET => {}
             Opcode::NOTIFY_REPLY => self.ledger.finish(slot),
             Opcode::INTERRUPT => {
-                self.ledger.interrupt(slot.argument(0));
+                self.ledger.interrupt(slot.interrupted());
                 self.ledger.finish(slot);
             }
             // The unmount waits for this reply.
@@ -371,7 +369,7 @@ impl StandbyState {
     fn note_flush(&self, flush: RequestSlot) -> bool {
         let mut locked = self.locked.lock();
         let Some(owners) = locked.get_mut(&flush.node()) else { return false };
-        owners.insert(flush.argument(FLUSH_OWNER))
+        owners.insert(flush.flush_owner())
     }
 
     fn send(&self, slot: RequestSlot, errno: i32) {

@@ -73,7 +73,7 @@ impl KernelCache {
     }
 
     /// Makes the dentries `changed` unusable, for as long as `is_needed`. They were compared after the local change
-    /// `change`. Returns whether it has succeeded for all.
+    /// `change`. Returns whether the request that needs them invalidated may proceed.
     pub(super) async fn force_lookups(
         &self,
         kernel: &dyn Kernel,
@@ -87,7 +87,11 @@ impl KernelCache {
                 return false;
             }
             let lookups = join_all(batch.iter().map(|dentry| self.force_lookup(kernel, node, dentry, change)));
-            let Some(results) = self.while_serving(lookups).await else { return true };
+            let Some(results) = self.while_serving(lookups).await else {
+                // The connection has been handed over, so the kernel gets no reply that could rely on these dentries.
+                // The next daemon checks them again.
+                return true;
+            };
             if results.contains(&false) {
                 return false;
             }
@@ -95,6 +99,7 @@ impl KernelCache {
         true
     }
 
+    /// Returns whether the dentry is unusable now.
     async fn force_lookup(
         &self,
         kernel: &dyn Kernel,
@@ -122,7 +127,9 @@ impl KernelCache {
     /// The reply to the running GETATTR, if it is a forced lookup's permission check of its directory.
     pub(in super::super) fn forced_getattr_reply(&self, node: FuseNodeId) -> Option<Result<Attributes, Errno>> {
         let probe = self.running_probe().filter(|probe| probe.node == node)?;
-        if probe.lookup.as_ref()?.checks.fetch_add(1, Ordering::SeqCst) == 0 {
+        let is_first_check = probe.lookup.as_ref()?.checks.fetch_add(1, Ordering::SeqCst) == 0;
+        if is_first_check {
+            // This makes the kernel repeat the call, and revalidate the dentry.
             return Some(Err(Errno::STALE));
         }
         self.directory_placeholder(node).map(Ok)

@@ -21,6 +21,29 @@ const SWEEP_EVERY: Duration = Duration::from_secs(1);
 /// Each multiple of this many records adds `SWEEP_EVERY` to the interval between sweeps.
 const SWEEP_RECORDS: usize = 1 << 16;
 
+impl CachedDirectory {
+    /// The longest timeout that is worth the cost of invalidating a dentry, which a local create or unlink can block.
+    /// `kind` is `None` for a negative dentry. `is_contended`: peers use the directory's glock.
+    fn worthwhile_timeout(&self, kind: Option<FileKind>, thread: u32, is_contended: bool, now: CacheTime) -> Duration {
+        // The time since the last local change is a limit in two cases. The daemon cannot see the thread, and so cannot
+        // tell when it has applied the reply.
+        let is_hidden = thread == 0;
+        // Or the entry is missing from a directory that only grows, and so is about to be created.
+        let expects_creation = kind.is_none() && self.last_unlinked.is_empty();
+        let quiet = if is_hidden || expects_creation { self.quiet_for(now) } else { Duration::MAX };
+
+        // Paths lead through subdirectories and symlinks, so those are cached even if peers change the directory.
+        let is_path = matches!(kind, Some(FileKind::Directory | FileKind::Symlink));
+        if is_path && self.paths_contended_until.is_none_or(|until| until <= now) {
+            quiet.max(QUIET_MIN)
+        } else if !is_path && !is_contended && quiet >= QUIET_MIN {
+            quiet
+        } else {
+            Duration::ZERO
+        }
+    }
+}
+
 impl CacheTable {
     pub(super) fn directory(&self, node: FuseNodeId) -> Option<&CachedDirectory> {
         self.inodes.get(&node)?.dentries.directory.as_deref()
@@ -37,6 +60,7 @@ impl CacheTable {
     }
 
     /// Returns and records the timeout, at most `limit`, for a directory entry that was read after `ticket` was taken.
+    /// A dentry that gets no record gets a timeout of zero.
     pub(super) fn grant_dentry(
         &mut self,
         (parent, name): (FuseNodeId, &[u8]),
@@ -48,36 +72,30 @@ impl CacheTable {
         self.sweep(now);
         let is_evicted =
             self.directory(parent).and_then(|it| it.records.get(name)).is_some_and(|it| self.is_evicted(it));
-        let inode = self.inodes.get_mut(&parent).map(Box::as_mut).filter(|inode| inode.glock.is_held_since(ticket));
-        let Some(CachedInode { glock, dentries, .. }) =
-            inode.filter(|_| !limit.is_zero() && self.dentries.records < self.dentries.records_max)
-        else {
+        let is_full = self.dentries.records >= self.dentries.records_max;
+        let Some(CachedInode { glock, dentries, .. }) = self.inodes.get_mut(&parent).map(Box::as_mut) else {
             return Duration::ZERO;
         };
+        // Without the glock, a peer may have changed the entry since it was read.
+        if limit.is_zero() || is_full || !glock.is_held_since(ticket) {
+            return Duration::ZERO;
+        }
         let directory = dentries.directory.get_or_insert_default();
+        // A local change that overlaps the read can have outdated the entry too.
         if directory.changes > 0 || directory.changed.is_some_and(|(changed, _)| changed > ticket) {
             return Duration::ZERO;
         }
-        // A local create or unlink can block the invalidation of a dentry. So timeouts are zero in a directory that
-        // peers change, except for subdirectories and symlinks, which paths lead through. The time since the last local
-        // change limits the timeout if the daemon cannot see the thread (`thread` is 0). It also limits that of a
-        // negative dentry in a directory that only grows, where a missing entry is about to be created.
-        let ignores_changes = thread != 0 && (target.is_some() || !directory.last_unlinked.is_empty());
-        let quiet = if ignores_changes { Duration::MAX } else { directory.quiet_for(now) };
-        let is_path = target.is_some_and(|(_, attr)| matches!(attr.kind, FileKind::Directory | FileKind::Symlink));
-        let timeout = match quiet {
-            quiet if is_path && directory.paths_contended_until.is_none_or(|until| until <= now) => {
-                limit.min(quiet.max(QUIET_MIN))
-            }
-            quiet if !is_path && quiet >= QUIET_MIN && !glock.is_contended(now) => limit.min(quiet),
-            _ => return Duration::ZERO,
-        };
+        let kind = target.map(|(_, attr)| attr.kind);
+        let timeout = limit.min(directory.worthwhile_timeout(kind, thread, glock.is_contended(now), now));
+        if timeout.is_zero() {
+            return timeout;
+        }
         let held_since = target.is_some_and(|(_, attr)| !attr.is_passing).then_some(ticket);
         let node = target.map(|(node, _)| node);
         let expiry = now + timeout;
         let record = DentryRecord {
             target: node,
-            kind: target.map_or(FileKind::Regular, |(_, attr)| attr.kind),
+            kind: kind.unwrap_or(FileKind::Regular),
             held_since,
             expiry,
             stored: None,
@@ -96,6 +114,7 @@ impl CacheTable {
             Some(old) if old.is_live(now) && !is_evicted && (old.target != node || old.is_inherited) => {
                 return Duration::ZERO;
             }
+            // The forced lookup of each negative dentry occupies a thread.
             _ if node.is_none() && directory.negatives >= NEGATIVE_MAX => return Duration::ZERO,
             _ => {
                 directory.negatives += usize::from(node.is_none());

@@ -85,6 +85,21 @@ impl RequestSlot {
         self.0.get(PID + 1 + index)
     }
 
+    /// The handle of a READ, WRITE, FLUSH or RELEASE.
+    pub(in super::super) fn handle(self) -> u64 {
+        self.argument(0)
+    }
+
+    /// The lock owner of a FLUSH.
+    pub(in super::super) fn flush_owner(self) -> u64 {
+        self.argument(2)
+    }
+
+    /// The ID of the request that an INTERRUPT refers to.
+    pub(in super::super) fn interrupted(self) -> u64 {
+        self.argument(0)
+    }
+
     fn len_bytes(self) -> usize {
         self.halves(REQUEST)[0] as usize
     }

@@ -1,5 +1,17 @@
 //! Implements the *tracker*, which updates the [ledger](super::ledger) with each request, and lets a new daemon
 //! continue from an inherited one.
+//!
+//! A thread takes the tracker's locks in this order, and holds none across an `await`:
+//! 1. `resuming`
+//! 2. `intake`
+//! 3. `holders`, or `calls`
+//! 4. `inodes`
+//! 5. `mapping_recovery`
+//! 6. those within `refused`
+//! 7. the ledger's free lists
+//!
+//! The caches `authors` and `permitted` take no further lock. Only the [`Adoption`] lock of an inode is held across an
+//! `await`, and is taken before all others.
 
 mod authors;
 mod calls;
@@ -70,46 +82,57 @@ enum IntakeMode {
 
 /// Maintains the ledger in the daemon.
 pub struct Tracker {
-    pub(super) ledger: Arc<Ledger>,
+    // The layers around the tracker.
     service: Arc<dyn TrackedService>,
     pub host: TrackerHost,
-    inodes: Mutex<Inodes>,
-    calls: Mutex<Calls>,
-    /// Read-locked while a request changes the ledger or replies.
-    intake: RecursiveRwLock<IntakeMode>,
-    /// The number of running requests that a pause waits for.
-    running: AtomicUsize,
-    directories: AtomicU64,
-    /// Signalled when an inode becomes unsynced.
-    changed: Notify,
-    readers: StoppableThreads,
-    /// Executes the deferred requests.
-    session: OnceLock<Weak<dyn RequestExecutor>>,
-    /// Held from the end of a pause until the deferred requests have been started.
-    resuming: Mutex<()>,
-    /// Whether some file may have an alias or share its number with a stale inode.
-    has_aliases: AtomicBool,
-    /// No acknowledged change depends on the cache of the disk.
-    is_synchronous: AtomicBool,
-    /// The files that a failed peer may have left inconsistent. Locked after `inodes`.
-    mapping_recovery: Mutex<MappingRecovery>,
-    /// Locked before `inodes`.
-    holders: Mutex<HolderReport>,
-    /// With `on_loss=continue`, a peer's failure refuses no holder.
-    pub admits_holders: AtomicBool,
     /// Set if the node has peers, with the device of the mount.
     pub peers: OnceLock<(Box<dyn SurvivorLocks>, DeviceNumber)>,
     /// Set if the node can ask its peers.
     pub peer_losses: OnceLock<Arc<dyn PeerLosses>>,
     /// Set if flock(2) on a directory applies across nodes.
     pub directory_watch: OnceLock<Arc<dyn DirectoryWatch>>,
+
+    // The ledger, and the tables that index it.
+    pub(super) ledger: Arc<Ledger>,
+    inodes: Mutex<Inodes>,
+    calls: Mutex<Calls>,
+    /// The next handle for a directory that the service has given none.
+    next_directory_handle: AtomicU64,
+    /// Whether some file may have an alias or share its number with a stale inode.
+    has_aliases: AtomicBool,
+
+    // Pausing, resuming and closing.
+    /// Read-locked while a request changes the ledger or replies.
+    intake: RecursiveRwLock<IntakeMode>,
+    /// The number of running requests that a pause waits for.
+    running: AtomicUsize,
+    readers: StoppableThreads,
+    /// Executes the deferred requests.
+    session: OnceLock<Weak<dyn RequestExecutor>>,
+    /// Held from the end of a pause until the deferred requests have been started.
+    resuming: Mutex<()>,
+
+    // The changes that a crash would lose.
+    /// Signalled when an inode becomes unsynced.
+    changed: Notify,
+    /// No acknowledged change depends on the cache of the disk.
+    is_synchronous: AtomicBool,
     authors: Authors,
+
+    // The refusal after a loss on this node.
     refused: RefusedPrograms,
     /// The inodes with a lost change that this daemon has found, and whose authors are not among the refused processes.
     unattributed: OnceLock<BTreeSet<FuseNodeId>>,
     /// The threads that were not refused at some [`RefusedPrograms::version`].
     permitted: ThreadCache<u64>,
     refusal_ended: watch::Sender<()>,
+
+    // The shared memory that a peer's failure has revoked.
+    /// The files that a failed peer may have left inconsistent.
+    mapping_recovery: Mutex<MappingRecovery>,
+    holders: Mutex<HolderReport>,
+    /// With `on_loss=continue`, a peer's failure refuses no holder.
+    pub admits_holders: AtomicBool,
 }
 
 impl std::fmt::Debug for Tracker {
@@ -135,34 +158,38 @@ impl Tracker {
         }
         for slot in tracker.ledger.requests() {
             if slot.has(state::FAILED) {
-                let mut inodes = tracker.inodes.lock();
-                if slot.is_writeback() {
-                    inodes.lose_changes(slot.node());
-                    for mapper in inodes.mappers(slot.node()) {
-                        authors::record_all(&tracker.ledger, &mapper, authors::LOST, slot.node().0);
-                    }
-                } else {
-                    inodes.revoke_handle(slot.io().fh)
-                }
-                drop(inodes);
-                tracker.ledger.finish(slot);
+                tracker.settle_failed_write(slot);
                 continue;
             }
             slot.mark(state::DEFERRED, true);
             match slot.opcode() {
-                Opcode::RELEASE => tracker.inodes.lock().unlock_released(slot.argument(0)),
-                Opcode::FLUSH => tracker.inodes.lock().flush(slot.argument(0), slot.argument(2)),
+                Opcode::RELEASE => tracker.inodes.lock().unlock_released(slot.handle()),
+                Opcode::FLUSH => tracker.inodes.lock().flush(slot.handle(), slot.flush_owner()),
                 _ => {}
             }
         }
         tracker
     }
 
+    /// Records the loss of a writeback or a direct write for which the kernel has got an error.
+    fn settle_failed_write(&self, slot: RequestSlot) {
+        let mut inodes = self.inodes.lock();
+        if slot.is_writeback() {
+            inodes.lose_changes(slot.node());
+            for mapper in inodes.mappers(slot.node()) {
+                authors::record_all(&self.ledger, &mapper, authors::LOST, slot.node().0);
+            }
+        } else {
+            inodes.revoke_handle(slot.handle());
+        }
+        self.ledger.finish(slot);
+    }
+
     fn load(ledger: Arc<Ledger>, service: Arc<dyn TrackedService>, host: TrackerHost, is_synced: bool) -> Self {
         Self {
             inodes: Mutex::new(Inodes::load(Arc::clone(&ledger), is_synced)),
             calls: Mutex::new(Calls::load(&ledger)),
-            directories: AtomicU64::new(DIRECTORY | Self::first_handle(&ledger)),
+            next_directory_handle: AtomicU64::new(DIRECTORY | Self::first_handle(&ledger)),
             authors: Authors::default(),
             refused: RefusedPrograms::load(Arc::clone(&ledger), Arc::clone(&host.processes)),
             host,

@@ -504,7 +504,8 @@ impl InterceptedRequest for TrackedRequest {
     }
 
     fn open(&self, created: Option<FuseNodeId>, handle: u64) -> u64 {
-        let handle = if handle == 0 { self.tracker.directories.fetch_add(8, Ordering::Relaxed) } else { handle };
+        let handle =
+            if handle == 0 { self.tracker.next_directory_handle.fetch_add(8, Ordering::Relaxed) } else { handle };
         let is_writable = matches!(self.effect, LedgerEffect::Opens { is_writable: true, .. });
         let mapper = matches!(self.effect, LedgerEffect::Opens { can_map: true, .. }).then_some(&self.author);
         let id = created.unwrap_or(self.id());
