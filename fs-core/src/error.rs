@@ -86,6 +86,9 @@ pub enum FsError {
     /// The operation is not supported.
     #[error("not supported: {0}")]
     Unsupported(&'static str),
+    /// A link or rename would cross the boundary of a directory quota.
+    #[error("a link or rename across the boundary of a directory quota")]
+    CrossesQuota,
     /// The volume violates a rule of the on-disk format.
     #[error("block {addr}: {kind}")]
     Corrupt {
@@ -132,17 +135,7 @@ impl From<DeviceError> for FsError {
     }
 }
 
-const CROSSES_QUOTA: &str = "a link or rename across the boundary of a directory quota";
-
 impl FsError {
-    pub(crate) const CROSSES_QUOTA: Self = Self::Unsupported(CROSSES_QUOTA);
-
-    /// Whether the caller should return EXDEV, for which this released type has no variant.
-    #[must_use]
-    pub fn crosses_quota(&self) -> bool {
-        matches!(self, Self::Unsupported(CROSSES_QUOTA))
-    }
-
     /// Whether the device has failed a read. That fails one operation and does not make the node withdraw.
     #[must_use]
     pub fn is_unreadable(&self) -> bool {
@@ -175,6 +168,7 @@ impl FsError {
             Self::OutOfRange(_) => 34,                      // ERANGE
             Self::Denied(_) => 13,                          // EACCES
             Self::Unsupported(_) => 95,                     // EOPNOTSUPP
+            Self::CrossesQuota => 18,                       // EXDEV
             Self::Frozen | Self::Unmounting => 16,          // EBUSY
             Self::Interrupted => 4,                         // EINTR
             Self::Unanswered => 110,                        // ETIMEDOUT

@@ -95,7 +95,7 @@ impl Errno {
 impl From<FsError> for Errno {
     fn from(error: FsError) -> Self {
         tracing::trace!(%error, "refused");
-        Self(if error.crosses_quota() { libc::EXDEV } else { error.errno() })
+        Self(error.errno())
     }
 }
 

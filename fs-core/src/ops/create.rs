@@ -416,7 +416,7 @@ pub async fn link(
     let tag = directory::tag_of(volume, parent).await?.inherited();
     let changes_quota = directory::tag_of(volume, ino).await? != tag;
     if changes_quota && tag.account().is_some() && !is_first_link {
-        return Err(FsError::CROSSES_QUOTA);
+        return Err(FsError::CrossesQuota);
     }
 
     let mut stage = Stage::new(volume, parent).on_behalf_of(caller);

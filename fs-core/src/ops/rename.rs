@@ -193,7 +193,7 @@ async fn attempt<'a>(
         ((vec![from.dir], None), (vec![to.dir], None))
     };
     if quota != quota_to {
-        return Err(FsError::CROSSES_QUOTA);
+        return Err(FsError::CrossesQuota);
     }
 
     let mut locked = LockedInodes { volume, caller, entries: [from, to], guards: Vec::new(), dinodes: BTreeMap::new() };

@@ -1,6 +1,7 @@
 //! Tests directory quotas: the usage equals the blocks of the tree, even if other operations run during a count or a
 //! crash interrupts it.
 
+use std::assert_matches;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -110,9 +111,9 @@ fn nothing_enters_or_leaves_a_quota_uncharged() {
         let rename = async |from, name: &str, to| {
             fs.rename(from, name.as_bytes(), to, name.as_bytes(), RenameMode::Replace, ROOT).await
         };
-        assert!(rename(root, "out", sub).await.unwrap_err().crosses_quota());
-        assert!(rename(top, "sub", other).await.unwrap_err().crosses_quota());
-        assert!(fs.link(outside, sub, b"link", ROOT).await.unwrap_err().crosses_quota());
+        assert_matches!(rename(root, "out", sub).await, Err(FsError::CrossesQuota));
+        assert_matches!(rename(top, "sub", other).await, Err(FsError::CrossesQuota));
+        assert_matches!(fs.link(outside, sub, b"link", ROOT).await, Err(FsError::CrossesQuota));
         fs.link(unnamed.ino, sub, b"named", ROOT).await.unwrap();
         fs.link(fs.tmpfile(sub, 0o600, ROOT).await.unwrap().ino, other, b"leaves", ROOT).await.unwrap();
         rename(sub, "named", top).await.unwrap();
@@ -170,12 +171,12 @@ impl Tree {
         } else if choice == 4 && is_file {
             match fs.link(ino, dir, name.as_bytes(), ROOT).await {
                 Ok(_) => self.names.push((dir, name, ino)),
-                Err(error) => assert!(error.crosses_quota(), "{error}"),
+                Err(error) => assert_matches!(error, FsError::CrossesQuota),
             }
         } else {
             match fs.rename(old_dir, old_name.as_bytes(), dir, name.as_bytes(), RenameMode::Replace, ROOT).await {
                 Ok(()) => self.names[index] = (dir, name, ino),
-                Err(error) => assert!(!is_file && (error.crosses_quota() || matches!(error, FsError::Invalid(_)))),
+                Err(error) => assert!(!is_file && matches!(error, FsError::CrossesQuota | FsError::Invalid(_))),
             }
         }
     }

@@ -123,7 +123,7 @@ pub(crate) async fn prepare_move(volume: &Volume, moved: &dir::Link, top: Tag) -
     let found = tag_of(volume, moved.ino).await?;
     match moved.kind {
         _ if found == top.inherited() || found.is_top() => Ok(()),
-        FileKind::Directory => Err(FsError::CROSSES_QUOTA),
+        FileKind::Directory => Err(FsError::CrossesQuota),
         _ => write_tag(volume, moved.ino, top.inherited()).await,
     }
 }
