@@ -40,35 +40,12 @@ impl SystemFiles {
     /// Follows the superblock and the system directories, and takes the files that they do not lead to from
     /// `candidates`.
     pub(crate) fn find(disk: &Disk<'_>, identity: &Identity, candidates: &Candidates) -> Self {
-        let mut finder = Finder { disk, taken: BTreeSet::new() };
-        let load = |link: Option<Link>| Inode::load(disk, link?.addr, link).filter(Inode::is_directory);
-        let is_master = |dir: &Inode| role_of(disk, dir) == Some(Role::Master) && is_top(disk, dir, identity.master());
-        let is_swapped = |dir: &Inode| Some(dir.link()) == identity.root();
-        let master = load(identity.master()).filter(|dir| is_master(dir) && !is_swapped(dir));
-        let master = finder.first_of(master.into_iter().chain(candidates.of(Role::Master)));
-        let root = load(identity.root()).filter(|dir| is_top(disk, dir, identity.root()));
-        let root = finder.first_of(root.into_iter().chain(candidates.of(Role::Root)));
-
-        let mut shared = finder.children(master.as_ref());
-        for (name, role) in [("jindex", Role::Jindex), ("per_node", Role::PerNode), ("quota", Role::Quota)] {
-            let named = shared.remove(name.as_bytes()).filter(|inode| inode.is_directory() == (role != Role::Quota));
-            shared.extend(named.or_else(|| finder.first_of(candidates.of(role))).map(|inode| (name.into(), inode)));
-        }
+        let mut finder = Finder { disk, candidates, taken: BTreeSet::new() };
+        let master = finder.master(identity);
+        let root = finder.root(identity);
+        let shared = finder.shared(master.as_ref());
         let per_node = finder.children(shared.get(&b"per_node"[..]));
-        let mut named = finder.children(shared.get(&b"jindex"[..]));
-        named.retain(|name, inode| name.starts_with(b"journal") || role_of(disk, inode) == Some(Role::Journal));
-        let unnamed: Vec<Inode> = candidates.of(Role::Journal).filter(|it| finder.taken.insert(it.addr())).collect();
-
-        // per_node shows how many journals there were. Journals that have lost their number fill the gaps.
-        let has_files = |jid: &u32| {
-            let names = PER_NODE_PREFIXES.map(|prefix| format!("{prefix}{jid}"));
-            names.iter().filter(|name| per_node.contains_key(name.as_bytes())).count() >= 2
-        };
-        let count =
-            (0..JOURNALS_MAX).rfind(has_files).map_or(1, |jid| jid as usize + 1).max(named.len() + unnamed.len());
-        let numbered: Vec<_> = (0..count).map(|jid| named.remove(format!("journal{jid}").as_bytes())).collect();
-        let mut others = named.into_values().chain(unnamed);
-        let journals = numbered.into_iter().map(|journal| journal.or_else(|| others.next())).collect();
+        let journals = finder.journals(shared.get(&b"jindex"[..]), journal_count(&per_node));
         Self { root, master, shared, per_node, journals }
     }
 
@@ -96,14 +73,60 @@ impl SystemFiles {
     }
 }
 
+/// Gives each inode at most one role, so the order of its calls decides between two roles.
 struct Finder<'a> {
     disk: &'a Disk<'a>,
+    candidates: &'a Candidates,
     taken: BTreeSet<u64>,
 }
 
 impl Finder<'_> {
-    fn first_of(&mut self, mut inodes: impl Iterator<Item = Inode>) -> Option<Inode> {
-        inodes.find(|inode| self.taken.insert(inode.addr()))
+    /// Takes `known`, or else the first free candidate for `role`.
+    fn take(&mut self, known: Option<Inode>, role: Role) -> Option<Inode> {
+        known.into_iter().chain(self.candidates.of(role)).find(|inode| self.taken.insert(inode.addr()))
+    }
+
+    fn directory(&self, link: Option<Link>) -> Option<Inode> {
+        Inode::load(self.disk, link?.addr, link).filter(Inode::is_directory)
+    }
+
+    /// A user's directory can have the entries of the master directory, so the superblock's root never counts.
+    fn master(&mut self, identity: &Identity) -> Option<Inode> {
+        let known = self.directory(identity.master()).filter(|dir| {
+            role_of(self.disk, dir) == Some(Role::Master)
+                && is_top(self.disk, dir, identity.master())
+                && Some(dir.link()) != identity.root()
+        });
+        self.take(known, Role::Master)
+    }
+
+    fn root(&mut self, identity: &Identity) -> Option<Inode> {
+        let known = self.directory(identity.root()).filter(|dir| is_top(self.disk, dir, identity.root()));
+        self.take(known, Role::Root)
+    }
+
+    /// The children of the master directory. Candidates replace those that cannot be rebuilt, if they are missing or of
+    /// the wrong type.
+    fn shared(&mut self, master: Option<&Inode>) -> Children {
+        let mut shared = self.children(master);
+        for (name, role) in [("jindex", Role::Jindex), ("per_node", Role::PerNode), ("quota", Role::Quota)] {
+            let named = shared.remove(name.as_bytes()).filter(|inode| inode.is_directory() == (role != Role::Quota));
+            if let Some(inode) = named.or_else(|| self.take(None, role)) {
+                shared.insert(name.into(), inode);
+            }
+        }
+        shared
+    }
+
+    /// At least `count_min` journals, by number. Those that have lost their number fill the gaps.
+    fn journals(&mut self, jindex: Option<&Inode>, count_min: usize) -> Vec<Option<Inode>> {
+        let mut named = self.children(jindex);
+        named.retain(|name, inode| name.starts_with(b"journal") || role_of(self.disk, inode) == Some(Role::Journal));
+        let unnamed = Vec::from_iter(self.candidates.of(Role::Journal).filter(|it| self.taken.insert(it.addr())));
+        let count = count_min.max(named.len() + unnamed.len());
+        let numbered = Vec::from_iter((0..count).map(|jid| named.remove(format!("journal{jid}").as_bytes())));
+        let mut unnumbered = named.into_values().chain(unnamed);
+        numbered.into_iter().map(|journal| journal.or_else(|| unnumbered.next())).collect()
     }
 
     /// The inodes that have an entry with the right formal inode number in `dir`.
@@ -119,6 +142,16 @@ impl Finder<'_> {
         };
         entries.into_iter().chain(remnants).take(ENTRIES_MAX).filter_map(load).collect()
     }
+}
+
+/// How many journals the files in `per_node` show. It takes two of a journal's three files, because one name may be
+/// corrupt.
+fn journal_count(per_node: &Children) -> usize {
+    let has_files = |jid: &u32| {
+        let names = PER_NODE_PREFIXES.map(|prefix| format!("{prefix}{jid}"));
+        names.iter().filter(|name| per_node.contains_key(name.as_bytes())).count() >= 2
+    };
+    (0..JOURNALS_MAX).rfind(has_files).map_or(1, |jid| jid as usize + 1)
 }
 
 fn list(disk: &Disk<'_>, dir: &Inode) -> Listing {
