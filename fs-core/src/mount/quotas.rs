@@ -1,4 +1,5 @@
-//! Prepares the quota accounts of a mount.
+//! Prepares the quota accounts of a mount: takes over the changes that earlier mounts have left, and begins a recount of
+//! the directory quotas if their usage is not certified.
 
 use super::system::SystemInodes;
 use crate::error::FsError;
@@ -6,6 +7,7 @@ use crate::glock::service::{Mode, Name};
 use crate::mount::jindex;
 use crate::ops::directory_quota::maintenance;
 use crate::quota::{certificate, directory, leftover};
+use crate::types::InodeNo;
 use crate::types::options::Replay;
 use crate::volume::Volume;
 
@@ -20,31 +22,44 @@ pub(super) async fn prepare(
     if !has_directories && !volume.options.quota.accounts() {
         return Ok(());
     }
-    let device = &**volume.disk.device();
-    let is_certified = !has_directories || certificate::is_certified(device).await?;
-    // The log heads that kernel GFS2 wrote remain for a while after the first mount has seen them.
-    let recounts = has_directories && (follows_kernel || !is_certified) && is_only_mount(volume).await?;
-    if recounts && !device.geometry().read_only {
-        certificate::request_recount(device).await?;
-    } else if !is_certified {
-        tracing::warn!("the usage of directory quotas is unreliable; unmount the volume on all nodes to recount it");
-    }
-
-    let mut changes = vec![files.quota_change];
-    if is_first || recounts {
-        let all = jindex::node_files(volume, "quota_change").await?;
-        changes.extend(all.into_iter().map(|(_, ino)| ino).filter(|ino| *ino != files.quota_change));
-    }
-    if volume.options.read_only && volume.glocks.is_shared() {
-        // A writer can empty these files at any time, and their changes would then count twice.
-        changes.clear();
-    }
-    leftover::recover(volume, &changes).await?;
+    let recounts = has_directories && decide_recount(volume, follows_kernel).await?;
+    leftover::recover(volume, &change_files(volume, files, is_first || recounts).await?).await?;
     if recounts && !volume.options.read_only {
         maintenance::begin_recount(volume).await?;
     }
     volume.quotas.directories.request_maintenance();
     Ok(())
+}
+
+/// Whether this mount recounts the directory quotas. It records that on the disk first, so that a crash repeats it.
+async fn decide_recount(volume: &Volume, follows_kernel: bool) -> Result<bool, FsError> {
+    let device = &**volume.disk.device();
+    let is_certified = certificate::is_certified(device).await?;
+    // Kernel GFS2 does not count for directory quotas. Its log heads remain for a while after the first mount has seen
+    // them, so beside a peer they are no reason to warn.
+    let is_due = follows_kernel || !is_certified;
+    // A peer would go on with the accounts that it has loaded.
+    let recounts = is_due && is_only_mount(volume).await?;
+    if recounts && !device.geometry().read_only {
+        certificate::request_recount(device).await?;
+    } else if !is_certified {
+        tracing::warn!("the usage of directory quotas is unreliable; unmount the volume on all nodes to recount it");
+    }
+    Ok(recounts)
+}
+
+/// The change files that this mount takes over, its own first. `is_alone`: no peer uses one.
+async fn change_files(volume: &Volume, files: &SystemInodes, is_alone: bool) -> Result<Vec<InodeNo>, FsError> {
+    if volume.options.read_only && volume.glocks.is_shared() {
+        // A writer can empty these files at any time, and their changes would then count twice.
+        return Ok(Vec::new());
+    }
+    let mut changes = vec![files.quota_change];
+    if is_alone {
+        let all = jindex::node_files(volume, "quota_change").await?;
+        changes.extend(all.into_iter().map(|(_, ino)| ino).filter(|ino| *ino != files.quota_change));
+    }
+    Ok(changes)
 }
 
 /// Whether no peer holds a journal. Peers that are mounting concurrently still wait for the mount glock.
