@@ -8,8 +8,8 @@ pub mod blocks;
 pub mod health;
 pub mod unreadable;
 
-use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU32, AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 
 use block::device::{BlockDevice, DeviceError, Durability, IoBuf};
 use futures_util::StreamExt;
@@ -22,11 +22,7 @@ use crate::error::{CorruptKind, FsError};
 use crate::format::block_size::BlockSize;
 use crate::format::meta::{self, BlockKind};
 use crate::format::superblock::Superblock;
-use crate::inode::ranges::RangeLocks;
-use crate::patterns::Patterns;
-use crate::patterns::data_runs::DataRuns;
 use crate::stats::Meter;
-use crate::types::credentials::CallerCredentials;
 use crate::types::{BlockAddr, InodeNo};
 
 /// Largest transfer, in bytes.
@@ -67,16 +63,9 @@ pub struct Disk {
     version: AtomicU32,
     pub(crate) meter: Meter,
     pub(crate) unreadable: UnreadableBlocks,
-    /// Orders the transfers of file data that bypass the block cache.
-    pub(crate) ranges: RangeLocks,
-    pub(crate) data_runs: DataRuns,
-    /// The latest ctime in any attributes that an operation has returned, in milliseconds.
-    pub(crate) ctime_reported_ms: AtomicI64,
-    pub(crate) credentials: OnceLock<Box<dyn CallerCredentials>>,
     /// The bytes that reads of file data may still allocate.
     read_budget: Semaphore,
     prefetch_budget: Semaphore,
-    pub(crate) patterns: Patterns,
     /// The calls of [`Disk::note_staged_write`], and how many of them a flush has covered.
     staged_written: AtomicU64,
     staged_flushed: AtomicU64,
@@ -97,13 +86,8 @@ impl Disk {
             version: AtomicU32::new(0),
             meter: Meter::default(),
             unreadable: UnreadableBlocks::default(),
-            ranges: RangeLocks::default(),
-            data_runs: DataRuns::default(),
-            ctime_reported_ms: AtomicI64::new(i64::MIN),
-            credentials: OnceLock::new(),
             read_budget: Semaphore::new(READ_BUDGET_BYTES as usize),
             prefetch_budget: Semaphore::new(PREFETCH_BUDGET_BYTES as usize),
-            patterns: Patterns::default(),
             staged_written: AtomicU64::new(0),
             staged_flushed: AtomicU64::new(0),
         }

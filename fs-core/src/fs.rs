@@ -79,9 +79,8 @@ impl Fs {
 
     /// Makes operations apply the permission rules that depend on `credentials`. Only the first call has an effect.
     pub fn check_credentials(&self, credentials: Box<dyn crate::types::credentials::CallerCredentials>) {
-        self.volume.disk.credentials.set(credentials).ok();
-        let disk = Arc::clone(&self.volume.disk);
-        self.volume.glocks.paces.current_thread.set(Box::new(move || disk.credentials.get()?.thread())).ok();
+        let credentials = Arc::clone(self.volume.credentials.get_or_init(|| credentials.into()));
+        self.volume.glocks.paces.current_thread.set(Box::new(move || credentials.thread())).ok();
     }
 
     /// How often a change of content has cleared a setuid or setgid bit, on any inode. A host that caches modes checks

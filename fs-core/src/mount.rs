@@ -4,8 +4,8 @@
 //! A mount reads the superblock and as much of the system files as it needs to find the journals. It then replays every
 //! dirty journal that no peer owns, and only afterwards reads everything else, with an empty cache.
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use block::device::BlockDevice;
@@ -25,10 +25,13 @@ use crate::format::superblock::LOCK_PROTOCOL;
 use crate::glock::interrupt::with_lock_timeout;
 use crate::glock::service::{LockService, Mode, Name};
 use crate::glock::{GlockGuard, Glocks};
+use crate::inode::ranges::RangeLocks;
 use crate::inode::refs::Refs;
 use crate::journal::extents::JournalMap;
 use crate::journal::head;
 use crate::journal::log::{Journal, NodeFiles, Start};
+use crate::patterns::Patterns;
+use crate::patterns::data_runs::DataRuns;
 use crate::peers::demote;
 use crate::quota::{self, Quotas};
 use crate::types::FileKind;
@@ -201,8 +204,13 @@ pub async fn mount(
         rgrps,
         journal,
         env,
-        patience: PeerFreeTimeout::default(),
+        peer_free_timeout: PeerFreeTimeout::default(),
         walks: Walks::default(),
+        patterns: Patterns::default(),
+        ranges: RangeLocks::default(),
+        data_runs: DataRuns::default(),
+        ctime_reported_ms: AtomicI64::new(i64::MIN),
+        credentials: OnceLock::new(),
         label: Mutex::new(superblock.lock_table.clone()),
         trimming: TrimExclusion::default(),
         cookies: CookieKey::new(&superblock.uuid),
@@ -220,17 +228,17 @@ pub async fn mount(
         quotas,
         privileges_dropped: AtomicU64::new(0),
         deleting: tokio::sync::Mutex::new(()),
-        survey_due: tokio::sync::Mutex::new(None),
+        orphan_scan_due: tokio::sync::Mutex::new(None),
         settling: tokio::sync::Mutex::new(()),
         frozen_elsewhere: watch::Sender::new(false),
         frozen_journals: Mutex::new(0),
-        asked: tokio::sync::Notify::new(),
+        node_glock_demoted: tokio::sync::Notify::new(),
     };
     if node_glock.is_none() {
         volume.gate.close().await?.keep()?;
         glocks.freeze().await.keep();
         volume.frozen_elsewhere.send_replace(true);
-        volume.asked.notify_one();
+        volume.node_glock_demoted.notify_one();
     }
     // fsck.gfs2 corrects the statfs file, but leaves the nodes' `statfs_change` files as they are.
     let is_foreign = recovered.foreign && is_leftover;
@@ -266,7 +274,7 @@ pub async fn mount(
     futures_util::future::join(completed, serve_peers).await.0?;
     let others = ends.into_iter().filter(|(_, end)| end.leaves_orphans).collect();
     if recovered.orphans_likely && !volume.options.read_only {
-        *volume.survey_due.lock().await = Some(OrphanScan { journals: others, next_group: 0 });
+        *volume.orphan_scan_due.lock().await = Some(OrphanScan { journals: others, next_group: 0 });
     }
     Ok(volume)
 }

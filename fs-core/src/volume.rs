@@ -8,8 +8,8 @@ pub(crate) mod orphan_scan;
 pub(crate) mod walks;
 
 use std::pin::pin;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -19,7 +19,6 @@ use self::orphan_scan::OrphanScan;
 use self::walks::Walks;
 use crate::alloc::rgrps::Rgrps;
 use crate::alloc::trim::TrimExclusion;
-
 use crate::cache::{Cache, CacheView};
 use crate::dir::CookieKey;
 use crate::disk::Disk;
@@ -30,12 +29,16 @@ use crate::format::log::StatfsDelta;
 use crate::format::superblock::Superblock;
 use crate::glock::service::{Mode, Name};
 use crate::glock::{GlockGuard, Glocks, restart};
+use crate::inode::ranges::RangeLocks;
 use crate::inode::refs::Refs;
 use crate::journal::entries::EntryHash;
 use crate::journal::log::Journal;
 use crate::journal::owner::{Owner, OwnerKind};
+use crate::patterns::Patterns;
+use crate::patterns::data_runs::DataRuns;
 use crate::quota::state::{QUOTAS_WITH_TIMEOUT, Quotas};
 use crate::stats::Stats;
+use crate::types::credentials::CallerCredentials;
 use crate::types::env::Env;
 use crate::types::grant_seq::GrantSeq;
 use crate::types::options::{MountOptions, Synchronous};
@@ -60,9 +63,16 @@ pub struct Volume {
     /// The host's clock and timers.
     pub env: Arc<dyn Env>,
     /// How long an ENOSPC retry waits for peers that may be freeing space.
-    pub patience: PeerFreeTimeout,
+    pub peer_free_timeout: PeerFreeTimeout,
     /// The detected directory walks, for statahead.
     pub walks: Walks,
+    pub(crate) patterns: Patterns,
+    /// Orders the transfers of file data that bypass the block cache.
+    pub(crate) ranges: RangeLocks,
+    pub(crate) data_runs: DataRuns,
+    /// The latest ctime in any attributes that an operation has returned, in milliseconds.
+    pub(crate) ctime_reported_ms: AtomicI64,
+    pub(crate) credentials: OnceLock<Arc<dyn CallerCredentials>>,
     /// The superblock.
     pub superblock: Superblock,
     /// The mount options.
@@ -99,7 +109,7 @@ pub struct Volume {
     /// Held while orphans are being freed.
     pub deleting: tokio::sync::Mutex<()>,
     /// The pending scan for orphans, which a crash may have left.
-    pub survey_due: tokio::sync::Mutex<Option<OrphanScan>>,
+    pub orphan_scan_due: tokio::sync::Mutex<Option<OrphanScan>>,
     /// Serializes unmounting, freezing, remounting, and the administrative changes that must not overlap with them.
     pub settling: tokio::sync::Mutex<()>,
     /// A peer has frozen the volume.
@@ -107,7 +117,7 @@ pub struct Volume {
     /// The number of journals when this node froze the volume. The thaw demotes the per-node glocks of that many.
     pub frozen_journals: Mutex<u32>,
     /// Notified when this node has demoted its per-node glock (`Name::node`) for a peer, and must reacquire it.
-    pub asked: tokio::sync::Notify,
+    pub node_glock_demoted: tokio::sync::Notify,
 }
 
 impl Volume {
@@ -259,7 +269,7 @@ impl Volume {
     /// The attributes that `stat` returns for an inode.
     #[must_use]
     pub fn attr(&self, dinode: &Dinode) -> Attr {
-        self.disk.ctime_reported_ms.fetch_max(dinode.ctime.as_ms(), Ordering::SeqCst);
+        self.ctime_reported_ms.fetch_max(dinode.ctime.as_ms(), Ordering::SeqCst);
         if dinode.flags & flags::TRUNC_IN_PROG != 0 && !self.is_read_only() {
             self.refs.note_truncating(dinode.ino, dinode.blocks);
         }

@@ -2,8 +2,7 @@
 //!
 //! The node that must free it cannot leave its request for the iopen glock queued, because that would block the shared
 //! requests of demotions. A peer that demotes a requested iopen glock therefore glimpses the node glocks of all others,
-//! and each then try-locks the iopen glocks of its orphans. With an older release on either side, the `commit=` timer
-//! causes the retry.
+//! and each then try-locks the iopen glocks of its orphans.
 
 use std::pin::pin;
 use std::time::Duration;

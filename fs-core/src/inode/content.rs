@@ -66,7 +66,7 @@ pub(crate) async fn read_from(
     let last = (offset + len - 1) / block_bytes;
     let start = usize::try_from(offset % block_bytes).unwrap_or(0);
     let _memory = volume.disk.admit_read(u32::try_from((last - first + 1) * block_bytes).unwrap_or(u32::MAX)).await;
-    let _blocks = volume.disk.ranges.lock(dinode.ino, first..last + 1, RangeAccess::Read).await;
+    let _blocks = volume.ranges.lock(dinode.ino, first..last + 1, RangeAccess::Read).await;
     let extents = map::extents(&tree, dinode, first, last - first + 1).await?;
     if let [head, tail] = extents.as_slice()
         && let Some((buf, skipped)) = read_across_gap(file, head, tail).await?
@@ -350,7 +350,7 @@ pub async fn seek(volume: &Volume, dinode: &Dinode, offset: u64, hole: bool) -> 
     }
     let block_bytes = volume.disk.block_size().bytes_u64();
     let end = dinode.size.div_ceil(block_bytes);
-    let runs = &volume.disk.data_runs;
+    let runs = &volume.data_runs;
     let grant = volume.glocks.grant_seq(Name::inode(dinode.ino));
     let first = offset / block_bytes;
     let Range { start, end: mut at } = if hole { runs.around(dinode.ino, grant, first) } else { first..first };

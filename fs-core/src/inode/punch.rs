@@ -28,7 +28,7 @@ pub async fn punch_step(
     from: u64,
     end: u64,
 ) -> Result<Option<u64>, FsError> {
-    stage.volume().disk.data_runs.invalidate(dinode.ino);
+    stage.volume().data_runs.invalidate(dinode.ino);
     let end = end.min(map::capacity_blocks(stage.block_size(), dinode.height));
     let mut at = from;
     let mut budget = crate::mutants::step_blocks(FREE_BLOCKS_MAX);

@@ -30,7 +30,7 @@ const PREFETCH_BLOCKS: usize = 64;
 /// # Errors
 /// `Corrupt`; read errors.
 pub async fn free_step(stage: &mut Stage<'_>, dinode: &mut Dinode, from: u64) -> Result<bool, FsError> {
-    stage.volume().disk.data_runs.invalidate(dinode.ino);
+    stage.volume().data_runs.invalidate(dinode.ino);
     let mut budget = crate::mutants::step_blocks(FREE_BLOCKS_MAX);
     loop {
         if budget == 0 || stage.log_blocks() > LOG_BLOCKS_MAX {

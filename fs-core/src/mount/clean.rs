@@ -66,7 +66,7 @@ async fn make_clean_within(volume: &Volume, orphan_timeout: Duration) -> Result<
         with_lock_timeout(&volume.env, LOCK_TIMEOUT, crate::peers::inode::restore_checksums(volume)).await?;
     }
     let has_timed_out = with_lock_timeout(&volume.env, LOCK_TIMEOUT, freed).await?.is_none();
-    let is_scanned = volume.survey_due.try_lock().is_ok_and(|due| due.is_none());
+    let is_scanned = volume.orphan_scan_due.try_lock().is_ok_and(|due| due.is_none());
     // A mount of a copy of this volume needs the flag too.
     volume.journal.leave_orphans(has_timed_out || !is_scanned || volume.refs.has_unlinked());
     // A remount to read-only has done this already. Changes that do not reach the quota file stay in this node's

@@ -18,7 +18,7 @@ const GROUPS_AT_UNMOUNT_MAX: usize = 128;
 /// # Errors
 /// `Interrupted`; errors of reading.
 pub(super) async fn schedule(volume: &Volume) -> Result<(), FsError> {
-    let mut due = interrupt::unless_interrupted(volume.survey_due.lock()).await?;
+    let mut due = interrupt::unless_interrupted(volume.orphan_scan_due.lock()).await?;
     if let Some(scan) = journals::needed_orphan_scan(volume).await?
         && !due.as_ref().is_some_and(|running| running.covers(&scan))
     {
@@ -33,7 +33,7 @@ pub(super) async fn schedule(volume: &Volume) -> Result<(), FsError> {
 /// # Errors
 /// `Interrupted`; device errors, `Corrupt`, `Withdrawn`.
 pub(crate) async fn run(volume: &Volume) -> Result<(), FsError> {
-    let mut due = interrupt::unless_interrupted(volume.survey_due.lock()).await?;
+    let mut due = interrupt::unless_interrupted(volume.orphan_scan_due.lock()).await?;
     if due.is_none() || mutant!(OrphansSkipped) {
         return Ok(());
     }

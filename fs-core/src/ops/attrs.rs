@@ -50,7 +50,7 @@ pub async fn drop_privileges(
     always: bool,
 ) -> Result<(), FsError> {
     if caller.uid != 0 || always {
-        let credentials = stage.volume().disk.credentials.get().filter(|_| dinode.permissions & 0o2000 != 0);
+        let credentials = stage.volume().credentials.get().filter(|_| dinode.permissions & 0o2000 != 0);
         let is_outside_group = credentials.is_some_and(|it| caller.gid != dinode.gid && !it.is_in_group(dinode.gid));
         if is_outside_group && dinode.flags & flags::APPENDONLY != 0 {
             return Err(FsError::NotPermitted("cannot clear the setgid bit of an append-only inode"));
@@ -101,7 +101,7 @@ pub(super) fn check_sticky(volume: &Volume, dir: &Dinode, entry: Ownership) -> R
     let owners = [Ownership { uid: dir.uid, gid: dir.gid }, entry];
     let may_remove = || match served::current() {
         Some(change) => owners.iter().any(|owner| owner.uid == change.uid),
-        None => volume.disk.credentials.get().is_none_or(|it| it.may_remove(dir.ino, owners)),
+        None => volume.credentials.get().is_none_or(|it| it.may_remove(dir.ino, owners)),
     };
     if dir.permissions & 0o1000 == 0 || may_remove() { Ok(()) } else { Err(FsError::Stale) }
 }

@@ -196,7 +196,7 @@ pub async fn accessed(volume: &Volume, dinode: &Dinode) -> Result<(), FsError> {
 
 /// Sets the access time to the present. `guard` comes from `lock_for_node`.
 async fn store_access_time(volume: &Volume, ino: InodeNo, guard: &mut GlockGuard<'_>) -> Result<(), FsError> {
-    let _times = volume.disk.ranges.lock(ino, DINODE, RangeAccess::Write).await;
+    let _times = volume.ranges.lock(ino, DINODE, RangeAccess::Write).await;
     guard.note_change();
     let mut dinode = volume.dinode(ino).await?;
     let mut stage = Stage::new(volume, dinode.ino);
@@ -476,7 +476,7 @@ pub async fn seek(volume: &Volume, ino: InodeNo, offset: u64, target: SeekTarget
     let _guard = volume.glocks.lock(Name::inode(ino), Mode::Shared).await?;
     // This node's direct writes fill holes concurrently with a shared holder, and the seek checks the tree against the
     // block count.
-    let _tree = volume.disk.ranges.lock(ino, DINODE, RangeAccess::Read).await;
+    let _tree = volume.ranges.lock(ino, DINODE, RangeAccess::Read).await;
     let dinode = volume.dinode(ino).await?;
     check_regular(&dinode)?;
     let hole = target == SeekTarget::Hole;

@@ -30,10 +30,9 @@ pub struct InodeStat {
     pub attr: Attr,
 }
 
-/// A bit of [`GlimpseReply::mode`]: the inode is neither immutable nor append-only. Releases up to 0.3.0 ignore it and
-/// never set it.
+/// A bit of [`GlimpseReply::mode`]: the inode is neither immutable nor append-only.
 const CHANGEABLE: u32 = 1 << 16;
-/// The same for an inode without extended attributes, and for releases up to 0.4.0.
+/// The same for an inode without extended attributes.
 const LACKS_XATTRS: u32 = 1 << 17;
 
 /// The wire format of a glimpse reply. The version of the lock protocol covers it, so both ends agree on it.

@@ -125,7 +125,7 @@ impl<'a> DirectWrite<'a> {
     pub(super) async fn transfer(&self, extents: &[Extent]) -> Result<RangeGuard<'_>, FsError> {
         let Self { volume, ino, blocks, data } = self;
         interrupt::mark_uninterruptible();
-        let range = volume.disk.ranges.lock(*ino, blocks.clone(), RangeAccess::Write).await;
+        let range = volume.ranges.lock(*ino, blocks.clone(), RangeAccess::Write).await;
         let position =
             |block: u64| usize::try_from((block - blocks.start) << volume.block_size().shift()).unwrap_or(usize::MAX);
         let write = |extent: &Extent| {
@@ -159,7 +159,7 @@ impl<'a> DirectWrite<'a> {
         }
         let _blocks = self.transfer(&extents).await?;
         volume.disk.note_staged_write();
-        let _dinode = volume.disk.ranges.lock(ino, DINODE, RangeAccess::Write).await;
+        let _dinode = volume.ranges.lock(ino, DINODE, RangeAccess::Write).await;
         let mut dinode = volume.dinode(ino).await?;
         for extent in &extents {
             if !map::fill_hole(&mut stage, &mut dinode, extent).await? {
@@ -184,11 +184,11 @@ async fn update_times(volume: &Volume, ino: InodeNo) -> Result<Dinode, FsError> 
     let dinode = volume.dinode(ino).await?;
     let now_ms = volume.env.now().as_ms();
     // The writes of one millisecond share their times, unless a stat may have seen them.
-    let is_unseen = volume.disk.ctime_reported_ms.load(Ordering::SeqCst) < now_ms;
+    let is_unseen = volume.ctime_reported_ms.load(Ordering::SeqCst) < now_ms;
     if dinode.mtime == dinode.ctime && dinode.ctime.as_ms() == now_ms && is_unseen {
         return Ok(dinode);
     }
-    let _dinode = volume.disk.ranges.lock(ino, DINODE, RangeAccess::Write).await;
+    let _dinode = volume.ranges.lock(ino, DINODE, RangeAccess::Write).await;
     Box::pin(commit(Stage::new(volume, ino), volume.dinode(ino).await?)).await
 }
 

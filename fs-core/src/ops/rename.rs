@@ -295,7 +295,7 @@ async fn attempt<'a>(
 fn may_move(volume: &Volume, entry: EntryLocation<'_>, ino: InodeNo) -> bool {
     match served::current() {
         Some(change) => change.cached_source.is_none_or(|cached| cached == ino.get()),
-        None => volume.disk.credentials.get().is_none_or(|it| it.may_move(entry.dir, entry.name, ino)),
+        None => volume.credentials.get().is_none_or(|it| it.may_move(entry.dir, entry.name, ino)),
     }
 }
 

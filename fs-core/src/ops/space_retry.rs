@@ -114,7 +114,7 @@ impl<'v> SpaceRetry<'v> {
         if self.watch.poll(volume).await? {
             unless_interrupted(volume.env.sleep(POLL_INTERVAL)).await?;
         } else if self.should_wait_for_peers() {
-            let timeout = Duration::from_millis(volume.patience.0.load(Ordering::Relaxed));
+            let timeout = Duration::from_millis(volume.peer_free_timeout.0.load(Ordering::Relaxed));
             volume.env.sleep(POLL_INTERVAL.min(timeout)).await;
         } else {
             self.is_full = true;
@@ -122,14 +122,14 @@ impl<'v> SpaceRetry<'v> {
         volume.commit_frees().await.map(drop)
     }
 
-    /// Whether to keep waiting although no node reports that it is freeing. An older release never does, and a kernel
-    /// sends the FORGET for a removed file after unlink(2) has returned.
+    /// Whether to keep waiting although no node reports that it is freeing. A kernel sends the FORGET for a removed file
+    /// only after unlink(2) has returned.
     fn should_wait_for_peers(&mut self) -> bool {
         let now = self.volume.env.now().as_ms();
         let waited_ms = now.abs_diff(*self.short_since_ms.get_or_insert(now));
-        let is_over = waited_ms >= self.volume.patience.0.load(Ordering::Relaxed);
+        let is_over = waited_ms >= self.volume.peer_free_timeout.0.load(Ordering::Relaxed);
         if is_over {
-            self.volume.patience.halve();
+            self.volume.peer_free_timeout.halve();
         }
         !is_over
     }

@@ -63,7 +63,7 @@ pub(crate) async fn serve_demote_request(
         }
     }
     lock.demote(keep);
-    volume.asked.notify_one();
+    volume.node_glock_demoted.notify_one();
     Ok(())
 }
 
@@ -71,7 +71,7 @@ pub(crate) async fn serve_demote_request(
 /// withdrawn.
 pub(crate) async fn reacquire(volume: &Volume) {
     loop {
-        volume.asked.notified().await;
+        volume.node_glock_demoted.notified().await;
         let reacquired = volume.glocks.lock(Name::node(volume.journal.jid()), Mode::Exclusive).await.map(drop);
         if volume.frozen_elsewhere.send_replace(false) {
             freeze::resume_changes(volume);

@@ -31,7 +31,7 @@ pub(crate) async fn on_stream_read(volume: &Volume, dinode: &Dinode, offset: u64
     let blocks = volume.blocks(dinode.ino);
     let last = (end - 1) >> volume.block_size().shift();
     let is_cached = map::extent_at(&blocks, dinode, last, last + 1).await?.addr.is_none_or(|addr| blocks.has(addr));
-    let ahead = volume.disk.patterns.streams.lock().read(dinode.ino, offset..end, is_cached);
+    let ahead = volume.patterns.streams.lock().read(dinode.ino, offset..end, is_cached);
     if let Some(bytes) = ahead.filter(|bytes| bytes.start < dinode.size) {
         super::submit(volume, dinode.ino, PrefetchTarget::Data(bytes));
     }
@@ -68,7 +68,7 @@ pub(super) async fn read_ahead(
 /// Called before a read from the start of a file. If the file is small, not cached, and was returned by a readdir, this
 /// reads it together with such files near it on the disk.
 pub(crate) async fn on_first_read(volume: &Volume, ino: InodeNo) {
-    let listings = &volume.disk.patterns.listings;
+    let listings = &volume.patterns.listings;
     let is_cached = || small_file(volume, ino).unwrap_or_default().iter().all(|addr| volume.blocks(ino).has(*addr));
     if !listings.lock().files.contains(ino) || is_cached() {
         return;
@@ -84,7 +84,7 @@ pub(crate) async fn on_first_read(volume: &Volume, ino: InodeNo) {
 /// Divides the listed files in the neighbourhood of `ino` into batches. Returns the batch that has `ino`, with the
 /// blocks to read for each file.
 fn batch_of(volume: &Volume, ino: InodeNo) -> Vec<(InodeNo, Vec<BlockAddr>)> {
-    let files = volume.disk.patterns.listings.lock().files.around(ino);
+    let files = volume.patterns.listings.lock().files.around(ino);
     let batch_blocks = SCAN_BATCH_BLOCKS.min(volume.cache.prefetch_budget() / SCAN_BUDGET_DIVISOR);
     let mut batch = Vec::new();
     let mut count = 0;

@@ -24,14 +24,14 @@ const JOBS_MAX: usize = 64;
 /// Runs the jobs until `stop` is ready and the running ones have ended.
 pub(crate) async fn serve(volume: &Volume, stop: impl Future<Output = ()>) {
     let (sender, mut jobs) = mpsc::channel(JOBS_MAX);
-    volume.disk.patterns.jobs.set(sender).ok();
+    volume.patterns.jobs.set(sender).ok();
     let stop = stop.shared();
     let jobs = stream::poll_fn(|context| jobs.poll_recv(context)).take_until(stop.clone());
     jobs.for_each_concurrent(JOBS_MAX, |job| run(volume, job, stop.clone())).await;
 }
 
 fn submit(volume: &Volume, ino: InodeNo, target: PrefetchTarget) {
-    volume.disk.patterns.submit(PrefetchJob::Read { ino, grant: volume.glocks.grant_seq(Name::inode(ino)), target });
+    volume.patterns.submit(PrefetchJob::Read { ino, grant: volume.glocks.grant_seq(Name::inode(ino)), target });
 }
 
 async fn run(volume: &Volume, job: PrefetchJob, stop: impl Future<Output = ()>) {

@@ -65,7 +65,7 @@ async fn try_lock_and_read(volume: &Volume, inodes: &[InodeNo]) {
 pub(crate) async fn on_lookup(volume: &Volume, ino: InodeNo) -> bool {
     let mut inodes = vec![ino];
     {
-        let mut listings = volume.disk.patterns.listings.lock();
+        let mut listings = volume.patterns.listings.lock();
         if listings.inodes.contains(ino) {
             let count = listings.lookups.extend(volume.env.monotonic()).min(FOLLOWING_MAX);
             inodes.extend(listings.inodes.following(ino, count));
@@ -79,7 +79,7 @@ pub(crate) async fn fetch_neighbourhoods(volume: &Volume, inodes: &[InodeNo]) ->
     let mut batches = Vec::new();
     let mut budget = INODES_MAX.min(volume.cache.prefetch_budget());
     for ino in inodes {
-        let batch = volume.disk.patterns.listings.lock().inodes.take_around(*ino);
+        let batch = volume.patterns.listings.lock().inodes.take_around(*ino);
         if batch.len() >= NEIGHBOURHOOD_SIZE_MIN {
             budget = budget.saturating_sub(batch.len());
             batches.push(batch);
@@ -118,8 +118,8 @@ pub(crate) async fn list(
         Box::pin(blocks.prefetch(leaves, Some(BlockKind::LEAF)).read()).await;
     }
     let entries = dir::read(&blocks, dir, after, count_max, &volume.cookies).await?;
-    let mut listings = volume.disk.patterns.listings.lock();
-    let mut xattrs = volume.disk.patterns.xattrs.lock();
+    let mut listings = volume.patterns.listings.lock();
+    let mut xattrs = volume.patterns.xattrs.lock();
     for entry in entries.iter().filter(|entry| !entry.is_special()) {
         xattrs.insert(entry.ino);
         listings.inodes.insert(entry.ino);
@@ -136,7 +136,7 @@ pub(crate) async fn list(
 pub(crate) async fn list_ahead(volume: &Volume, dir: &Dinode, after: u64) {
     // In a larger directory, these entries are too far apart for one request.
     let is_too_large = dir.entries as usize > INODES_MAX * volume.disk.request_cost_blocks();
-    let listings = &volume.disk.patterns.listings;
+    let listings = &volume.patterns.listings;
     if is_too_large
         || listings
             .lock()
@@ -155,7 +155,7 @@ pub(crate) async fn list_ahead(volume: &Volume, dir: &Dinode, after: u64) {
 pub(crate) fn on_readdir_start(volume: &Volume, dir: InodeNo, entries: &[DirEntry], is_cached: bool) {
     let children = entries.iter().filter(|entry| entry.kind == FileKind::Directory && !entry.is_special());
     let children: Vec<_> = children.map(|entry| entry.ino).collect();
-    let next = volume.disk.patterns.listings.lock().descend(dir, is_cached, &children);
+    let next = volume.patterns.listings.lock().descend(dir, is_cached, &children);
     for ino in next {
         super::submit(volume, ino, PrefetchTarget::Entries);
     }

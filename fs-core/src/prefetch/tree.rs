@@ -45,12 +45,12 @@ const UNUSED_MAX: Duration = Duration::from_secs(5);
 pub(crate) fn on_opendir(volume: &Volume, dir: InodeNo) {
     if volume.glocks.is_shared() {
         let thread = calling_thread(volume);
-        volume.disk.patterns.trees.lock().note_open(thread, dir);
+        volume.patterns.trees.lock().note_open(thread, dir);
     }
 }
 
 fn calling_thread(volume: &Volume) -> Option<u32> {
-    volume.disk.credentials.get().and_then(|credentials| credentials.thread())
+    volume.credentials.get().and_then(|credentials| credentials.thread())
 }
 
 /// Locks `ino` exclusively for a change of its attributes, which may be a step of a walk.
@@ -100,7 +100,7 @@ fn note_change(volume: &Volume, change: Change) {
     if !volume.glocks.is_shared() || served::is_serving() {
         return;
     }
-    let patterns = &volume.disk.patterns;
+    let patterns = &volume.patterns;
     let thread = calling_thread(volume);
     let now = volume.env.monotonic();
     // A program that has not listed its files is not going through a tree.

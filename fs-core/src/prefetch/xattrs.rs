@@ -37,7 +37,7 @@ pub(crate) async fn on_value_read(volume: &Volume, dinode: &Dinode) {
 }
 
 async fn on_read(volume: &Volume, dinode: &Dinode, part: XattrPart) {
-    let scans = &volume.disk.patterns.xattrs;
+    let scans = &volume.patterns.xattrs;
     let streak = scans.lock().accesses.extend(volume.env.monotonic());
     if scans.lock().due(part).contains(dinode.ino) && needs_read(volume, dinode, part) {
         // A program that has accessed few inodes may not be scanning.
@@ -48,7 +48,7 @@ async fn on_read(volume: &Volume, dinode: &Dinode, part: XattrPart) {
 
 /// Reads `part` for `ino` and the `count` inodes that were listed after it.
 async fn fetch(volume: &Volume, ino: InodeNo, part: XattrPart, count: usize) {
-    let scans = &volume.disk.patterns.xattrs;
+    let scans = &volume.patterns.xattrs;
     let predicted = scans.lock().predict(ino, part, count);
     let predicted = lacking(volume, predicted, part);
     let nearby = lacking(volume, neighbours(volume, &predicted, part), part);
@@ -74,7 +74,7 @@ async fn fetch(volume: &Volume, ino: InodeNo, part: XattrPart, count: usize) {
 
 /// The other inodes in the neighbourhoods of `predicted` for which `part` is due.
 fn neighbours(volume: &Volume, predicted: &[Dinode], part: XattrPart) -> Vec<InodeNo> {
-    let scans = volume.disk.patterns.xattrs.lock();
+    let scans = volume.patterns.xattrs.lock();
     let mut found = BTreeSet::new();
     for dinode in predicted {
         if found.len() < INODES_MAX && !found.contains(&dinode.ino) {

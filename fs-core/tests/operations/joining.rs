@@ -128,7 +128,7 @@ async fn a_survivor_counts_the_quota_usage_of_a_failed_node_once() {
 /// Runs a node's reaction to a membership change. Returns whether an orphan scan was due, and marks it as complete.
 async fn scans(node: &Volume) -> bool {
     counts::clean_up_after_peers(node).await.unwrap();
-    let Some(scan) = node.survey_due.lock().await.take() else { return false };
+    let Some(scan) = node.orphan_scan_due.lock().await.take() else { return false };
     scan.finish(node).await.unwrap();
     true
 }

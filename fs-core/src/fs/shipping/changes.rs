@@ -93,7 +93,7 @@ impl Fs {
         if !is_ordinary(name) {
             return Ok(None);
         }
-        let uid = self.volume.disk.credentials.get().and_then(|credentials| credentials.uid()).unwrap_or(0);
+        let uid = self.volume.credentials.get().and_then(|credentials| credentials.uid()).unwrap_or(0);
         let caller = Caller { uid, ..Caller::default() };
         Ok(self.ship(dir, Change::Unlink { name }, caller).await?.map(drop))
     }
@@ -108,7 +108,7 @@ impl Fs {
         if mode == RenameMode::Exchange || !is_ordinary(from.name) || !is_ordinary(to.name) {
             return not_shipped(to.dir, &"rename", "an exchange, or a special name");
         }
-        let credentials = self.volume.disk.credentials.get();
+        let credentials = self.volume.credentials.get();
         let change = Change::Rename {
             from: from.dir,
             name: from.name,
