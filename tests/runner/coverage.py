@@ -21,6 +21,7 @@ SEPARATE = {"csi": "csi_driver"}
 INPUTS = {
     "README.md": "manual",
     "docs": "manual",
+    "docs/internals/architecture.md": "layout",
     "docs/internals/membership.md": "src",
     "docs/manual/administration.md": "diagnosis",
     "docs/manual/database.md": "service_database",

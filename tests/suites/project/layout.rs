@@ -1,7 +1,8 @@
-//! The direction of imports between the top-level modules of a crate, and between the files of fs-core and
-//! `coherence`.
+//! The layers of the crates, and the direction of imports between the top-level modules of a crate and between the files
+//! of fs-core and `coherence`.
 #![allow(clippy::unwrap_used)] // A failed check panics.
 
+mod crates;
 mod files;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -70,8 +71,10 @@ fn below(imports: &Imports, module: &str) -> BTreeSet<String> {
 }
 
 #[test]
-fn the_modules_of_node_and_fuse_mount_have_no_import_cycle() {
-    for (package, top, bottom) in [("node", "admin", "engine"), ("fuse-mount", "daemon", "kernel")] {
+fn the_top_level_modules_have_no_import_cycle() {
+    for (package, top, bottom) in
+        [("node", "admin", "engine"), ("fuse-mount", "handlers", "programs"), ("daemon", "server", "system")]
+    {
         let imports = imports(package);
         assert!(below(&imports, top).contains(bottom), "the imports of {package} were not found");
         let cycle: Vec<_> = imports.iter().filter(|(module, _)| below(&imports, module).contains(*module)).collect();
@@ -80,39 +83,14 @@ fn the_modules_of_node_and_fuse_mount_have_no_import_cycle() {
 }
 
 #[test]
-fn the_transport_imports_no_policy() {
-    let imports = imports("fuse-mount");
-    assert_eq!(Vec::from_iter(below(&imports, "kernel")), ["proxy", "quota"]);
-}
-
-#[test]
 fn the_lowest_modules_of_fs_core_import_nothing_above_them() {
     let imports = imports("fs-core");
     let layers: [(&str, &[&str]); 5] = [
         ("types", &[]),
         ("error", &["types"]),
-        ("credentials", &["types"]),
         ("format", &["types", "error"]),
-        (
-            "cache",
-            &[
-                "types",
-                "error",
-                "format",
-                "grant_seq",
-                "blocks",
-                "bounded",
-                "credentials",
-                "data_runs",
-                "disk",
-                "env",
-                "health",
-                "patterns",
-                "ranges",
-                "stats",
-                "unreadable",
-            ],
-        ),
+        ("disk", &["types", "error", "format", "stats"]),
+        ("cache", &["types", "error", "format", "stats", "disk"]),
     ];
     for (module, allowed) in layers {
         let above: Vec<_> = below(&imports, module).into_iter().filter(|used| !allowed.contains(&&**used)).collect();
