@@ -79,40 +79,6 @@ pub enum MountError {
         /// The mount point.
         target: PathBuf,
     },
-    /// No such option.
-    #[error("unknown option '{0}' (see lunfs help mount)")]
-    UnknownOption(String),
-    /// An option has an invalid value.
-    #[error("option '{option}': {expected}")]
-    BadValue {
-        /// The option as it was given.
-        option: String,
-        /// A description of the valid values.
-        expected: &'static str,
-    },
-    /// An option that this version cannot honour.
-    #[error("option '{option}' is not supported in this version: {reason}; remove it")]
-    NotYet {
-        /// The option as it was given.
-        option: String,
-        /// Why it is not supported.
-        reason: &'static str,
-    },
-    /// `errors=panic` is refused: no error on one volume justifies stopping the machine and its other programs.
-    #[error(
-        "option 'errors=panic' is not supported; use errors=withdraw (the default): after an error the node \
-         withdraws from the volume and every access fails with EIO"
-    )]
-    Panic,
-    /// An option is supported only in single-node mode.
-    #[error(
-        "option '{option}' is not supported on a shared mount; unmount the volume on all other nodes and add \
-         '-o single'"
-    )]
-    NeedsSingle {
-        /// The option.
-        option: &'static str,
-    },
     /// A dynamically allocated image cannot be shared: nodes would allocate the same file offset to different blocks.
     #[error(
         "{}: a dynamically allocated VHDX image cannot be shared; mount it with '-o single', or convert it to a \
@@ -372,15 +338,7 @@ impl MountError {
     #[must_use]
     pub const fn status(&self) -> u8 {
         match self {
-            Self::Usage(_)
-            | Self::NotRoot
-            | Self::UnknownOption(_)
-            | Self::BadValue { .. }
-            | Self::Settled { .. }
-            | Self::NotYet { .. }
-            | Self::Panic
-            | Self::NeedsSingle { .. }
-            | Self::Grows { .. } => status::USAGE,
+            Self::Usage(_) | Self::NotRoot | Self::Settled { .. } | Self::Grows { .. } => status::USAGE,
             Self::FileSizeLimit { .. } | Self::NoFuse(_) | Self::System { .. } | Self::DaemonEnded(_) => status::SYSTEM,
             Self::Interrupted => status::INTERRUPTED,
             Self::Reported { status, .. } => *status,

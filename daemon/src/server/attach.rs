@@ -85,10 +85,10 @@ pub(super) fn take_over(
 fn handlers(plan: &MountPlan<'_>, volume: &MountedVolume, fs: FsId) -> Arc<Handlers> {
     let cluster_node = volume.cluster_node.as_ref().map(|cluster_node| (cluster_node, &*volume.frontend));
     let mut handlers =
-        Handlers::of_mount(Arc::clone(&volume.fs), volume.mode, cluster_node, plan.options.allows_idmap());
-    handlers.coherence.caches_read_write = plan.options.term("rdwr") == Some("cached");
-    handlers.coherence.prefers_parallel_writes = plan.options.term("direct_writes") == Some("parallel");
-    if plan.options.term("locks") == Some("local") {
+        Handlers::of_mount(Arc::clone(&volume.fs), volume.mode, cluster_node, !plan.options.refuses_idmap);
+    handlers.coherence.caches_read_write = plan.options.caches_read_write;
+    handlers.coherence.prefers_parallel_writes = plan.options.prefers_parallel_writes;
+    if plan.options.has_local_locks {
         handlers.use_local_locks(plan.options.fs.read_only);
     }
     handlers.set_fs_id(fs);

@@ -45,7 +45,7 @@ const INVALIDATION_MAX: Duration = Duration::from_secs(5);
 pub(super) fn run(request: &MountRequest, role: DaemonRole<'_>, reporter: &mut Reporter) -> Result<(), MountError> {
     memory::keep_large_buffers();
     memory::protect();
-    if request.options.runs_services() {
+    if request.options.runs_services {
         priority::raise();
     }
     superblock::pin_namespace();

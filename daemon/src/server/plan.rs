@@ -76,15 +76,15 @@ impl<'a> MountPlan<'a> {
             role,
             paths,
             working_dir: working_dir(),
-            mode: match options.term("coherence") {
-                _ if options.single => CacheMode::Single,
-                Some("strict") => CacheMode::Strict,
-                _ => CacheMode::Cached,
+            mode: match (options.single, options.is_strict) {
+                (true, _) => CacheMode::Single,
+                (false, true) => CacheMode::Strict,
+                (false, false) => CacheMode::Cached,
             },
             defers_joining,
-            times: options.identity.lease.zip(options.dead_after()),
-            continues_on_loss: options.term("on_loss") == Some("continue"),
-            runs_services: options.runs_services() && !options.single,
+            times: options.identity.lease.zip(options.dead_after),
+            continues_on_loss: options.continues_on_loss,
+            runs_services: options.runs_services && !options.single,
             options,
         })
     }

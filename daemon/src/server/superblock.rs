@@ -46,7 +46,7 @@ pub(super) fn create(
     let wants_syncfs = is_native && features::supports_syncfs();
     // NFS-Ganesha builds file handles from the UUID of the device behind `st_dev`, or else from `st_dev` itself, which
     // changes. It runs on mounts with `single` or `services`.
-    let needs_uuid = is_native && (options.single || options.runs_services());
+    let needs_uuid = is_native && (options.single || options.runs_services);
     let warn = |error: std::io::Error| tracing::warn!(mount_point = %target.display(), %error, "cannot mount on a loop device");
     if is_native && !wants_syncfs && needs_sync(options) {
         let uuid = (needs_uuid && !device.is_file()).then(|| fs.uuid());

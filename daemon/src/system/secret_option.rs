@@ -27,11 +27,10 @@ pub fn reveal(list: &str) -> String {
 /// # Errors
 /// The program cannot be executed.
 pub fn hide(options: &Options) -> Result<(), MountError> {
-    let secret: Vec<&String> =
-        options.terms.iter().filter(|term| term.starts_with("fence=") && term.contains(',')).collect();
+    let secret: Vec<&String> = options.given_for("fence").filter(|option| option.contains(',')).collect();
     // Only the last `fence=` counts, and a placeholder that another one follows has no effect.
     let Some(last) = secret.last() else { return Ok(()) };
-    let replace = |text: &str| secret.iter().fold(text.to_owned(), |text, term| text.replace(*term, PLACEHOLDER));
+    let replace = |text: &str| secret.iter().fold(text.to_owned(), |text, option| text.replace(*option, PLACEHOLDER));
     let old: Vec<OsString> = std::env::args_os().collect();
     let new: Vec<OsString> =
         old.iter().map(|word| word.to_str().map_or_else(|| word.clone(), |text| replace(text).into())).collect();

@@ -1,114 +1,30 @@
 //! Lists the *settings* of a mount: the options that are fixed until the unmount. A remount may repeat them, but not
 //! change them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use fs_core::fs::{DataOrder, NewOwner, Replay, Synchronous};
-use fs_core::quota;
-use fuse::Transport;
-use rustix::mount::MountFlags;
-
+use super::options::table::{Record, Syntax, TABLE};
 use super::options::{Options, without_secrets};
 
 /// Maps the name of each setting to the option that selects its value.
 pub type Settings = BTreeMap<String, String>;
 
-/// Settings, and the names of the options that mention them.
-const OPTIONS: &[(&str, &[&str])] = &[
-    ("acl", &["acl", "noacl"]),
-    ("addr", &["addr"]),
-    ("cache", &["cache"]),
-    ("coherence", &["coherence"]),
-    ("commit", &["commit"]),
-    ("context", &["context"]),
-    ("data", &["data"]),
-    ("dead_after", &["dead_after"]),
-    ("defcontext", &["defcontext"]),
-    ("direct_writes", &["direct_writes"]),
-    ("dirsync", &["dirsync"]),
-    ("discard", &["discard", "nodiscard"]),
-    ("fence", &["fence"]),
-    ("foreground", &["foreground"]),
-    ("fscontext", &["fscontext"]),
-    ("io_uring", &["io_uring", "no_io_uring"]),
-    ("lease", &["lease"]),
-    ("locks", &["locks"]),
-    ("metrics", &["metrics"]),
-    ("metrics_token", &["metrics_token"]),
-    ("node", &["node"]),
-    ("noidmap", &["noidmap"]),
-    ("on_loss", &["on_loss"]),
-    ("port", &["port"]),
-    ("quota", &["quota", "noquota"]),
-    ("quota_quantum", &["quota_quantum"]),
-    ("rdwr", &["rdwr"]),
-    ("replay", &["norecovery", "spectator"]),
-    ("rootcontext", &["rootcontext"]),
-    ("services", &["services"]),
-    ("single", &["single", "lockproto"]),
-    ("suiddir", &["suiddir", "nosuiddir"]),
-    ("transport", &["transport"]),
-    ("watchdog", &["watchdog"]),
-];
-
-/// The setting that the option `name` belongs to.
-#[must_use]
-pub fn of_option(name: &str) -> Option<&'static str> {
-    OPTIONS.iter().find(|(_, names)| names.contains(&name)).map(|(setting, _)| *setting)
-}
-
 /// All settings of a mount with these options. A setting that is absent has its default value.
 #[must_use]
 pub fn of(options: &Options) -> Settings {
-    let fs = &options.fs;
-    let or_no = |set: bool, name: &str| if set { name.to_owned() } else { format!("no{name}") };
-    let mut settings: Settings = [
-        ("acl", or_no(fs.acl, "acl")),
-        ("cache", format!("cache={}M", fs.cache_bytes >> 20)),
-        ("coherence", "coherence=cached".to_owned()),
-        ("commit", format!("commit={}", fs.commit_interval.as_secs())),
-        ("data", format!("data={}", if fs.data == DataOrder::Ordered { "ordered" } else { "writeback" })),
-        ("direct_writes", "direct_writes=auto".to_owned()),
-        ("discard", or_no(fs.discard, "discard")),
-        ("io_uring", if options.io_uring { "io_uring" } else { "no_io_uring" }.to_owned()),
-        ("locks", "locks=cluster".to_owned()),
-        ("on_loss", "on_loss=refuse".to_owned()),
-        ("quota", format!("quota={}", quota_name(fs.quota))),
-        ("quota_quantum", format!("quota_quantum={}", fs.quota_quantum.as_secs())),
-        ("rdwr", "rdwr=auto".to_owned()),
-        ("suiddir", or_no(fs.new_owner == NewOwner::SetuidDirectory, "suiddir")),
-        ("transport", format!("transport={}", transport_name(options.transport))),
-    ]
-    .map(|(name, option)| (name.to_owned(), option))
-    .into();
-    for (name, is_set, option) in [
-        // With `sync` the kernel shows both, if both were given.
-        ("dirsync", options.flags.contains(MountFlags::DIRSYNC) || fs.synchronous == Synchronous::Names, "dirsync"),
-        ("foreground", options.foreground, "foreground"),
-        ("noidmap", !options.allows_idmap(), "noidmap"),
-        ("replay", fs.replay == Replay::Never, "norecovery"),
-        ("services", options.runs_services(), "services"),
-        ("single", options.single, "single"),
-    ] {
-        if is_set {
-            settings.insert(name.to_owned(), option.to_owned());
-        }
-    }
-    let identity = &options.identity;
-    let addresses: Vec<String> = identity.addresses.iter().map(ToString::to_string).collect();
-    for (name, value) in [
-        ("addr", (!addresses.is_empty()).then(|| addresses.join(","))),
-        ("node", identity.name.clone()),
-        ("port", (identity.port != 0).then(|| identity.port.to_string())),
-    ] {
-        settings.extend(value.map(|value| (name.to_owned(), format!("{name}={value}"))));
-    }
-    for option in options.security.iter().chain(&options.terms) {
-        if let Some((name, _)) = option.split_once('=') {
-            settings.insert(name.to_owned(), option.clone());
-        }
-    }
-    settings
+    let recorded = TABLE.iter().filter_map(|(names, syntax, record)| {
+        let option = match record {
+            Record::If(_, holds) => names.first().filter(|_| holds(options)).map(|name| (*name).to_owned()),
+            Record::Formatted(setting, value) => value(options).map(|value| format!("{setting}={value}")),
+            Record::AsGiven(setting, _) => match (options.given_for(setting).rfind(|it| it.contains('=')), syntax) {
+                (None, Syntax::Switch([default, _], _)) => Some(format!("{setting}={default}")),
+                (given, _) => given.cloned(),
+            },
+            Record::Changeable | Record::PartOf(_) => None,
+        };
+        Some((record.setting()?.to_owned(), option?))
+    });
+    recorded.collect()
 }
 
 /// The first option in `requested` that would change a setting: the requested option, and the current one if there is
@@ -116,7 +32,8 @@ pub fn of(options: &Options) -> Settings {
 #[must_use]
 pub fn first_change(requested: &Options, current: &Settings) -> Option<(String, Option<String>)> {
     let wanted = of(requested);
-    requested.mentioned.iter().find_map(|name| {
+    let given: BTreeSet<&str> = requested.given.iter().map(|(setting, _)| *setting).collect();
+    given.iter().find_map(|name| {
         let wanted = wanted.get(*name);
         let current = current.get(*name);
         // mount(8) quotes a context for some of its calls and not for others.
@@ -127,28 +44,39 @@ pub fn first_change(requested: &Options, current: &Settings) -> Option<(String, 
     })
 }
 
-const fn quota_name(mode: quota::QuotaMode) -> &'static str {
-    match mode {
-        quota::QuotaMode::Off => "off",
-        quota::QuotaMode::Account => "account",
-        quota::QuotaMode::On => "on",
-        quota::QuotaMode::Quiet => "quiet",
-    }
-}
-
-const fn transport_name(transport: Transport) -> &'static str {
-    match transport {
-        Transport::Native => "native",
-        Transport::Fuser => "fuser",
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     fn parse(list: &str) -> Options {
         Options::parse(&[list], false).unwrap()
+    }
+
+    #[test]
+    fn the_record_keeps_the_spellings_that_other_releases_compare() {
+        let record =
+            |list| of(&parse(list)).into_iter().map(|(name, option)| format!("{name}:{option} ")).collect::<String>();
+        assert_eq!(
+            record("cache=16M,commit=7,quota_quantum=9"),
+            "acl:acl cache:cache=16M coherence:coherence=cached commit:commit=7 data:data=ordered \
+             direct_writes:direct_writes=auto discard:nodiscard io_uring:io_uring locks:locks=cluster \
+             on_loss:on_loss=refuse quota:quota=off quota_quantum:quota_quantum=9 rdwr:rdwr=auto suiddir:nosuiddir \
+             transport:transport=native "
+        );
+        for (given, recorded) in [
+            ("lease=5.0", "lease:lease=5.0 "),
+            ("dead_after=1m", "dead_after:dead_after=60 "),
+            ("fence=reservation", "fence:fence=auto "),
+            (r#"fence="agent:a,b=c""#, r#"fence:fence="agent:a,b=c" "#),
+            ("locks=LOCAL", "locks:locks=local "),
+            ("metrics=:1", "metrics:metrics=0.0.0.0:1 "),
+            ("addr=::1,addr=10.0.0.1", "addr:addr=::1,10.0.0.1 "),
+            ("spectator", "replay:norecovery "),
+            ("lockproto=lock_nolock", "single:single "),
+            ("no_io_uring", "io_uring:no_io_uring "),
+        ] {
+            assert!(record(given).contains(recorded), "{given}");
+        }
     }
 
     #[test]

@@ -63,10 +63,10 @@ fn command(program: impl AsRef<OsStr>, role: &str, point: &Path) -> Command {
 
 /// Reads the token that the options name.
 pub(crate) fn token_of(options: &Options) -> anyhow::Result<Option<Token>> {
-    if options.metrics_token().is_some() && options.metrics().is_none() {
+    if options.metrics_token.is_some() && options.metrics.is_none() {
         bail!("metrics_token= has no effect without metrics=ADDR:PORT; add that option or remove this one");
     }
-    options.metrics_token().map(super::read_token).transpose()
+    options.metrics_token.as_deref().map(super::read_token).transpose()
 }
 
 /// Starts the monitor if the options ask for one. Keep the result until the volume is mounted or the mount has failed.
@@ -80,7 +80,7 @@ pub(crate) fn start(request: &MountRequest) -> anyhow::Result<Option<PipeWriter>
     if live.is_none() {
         end_previous(&point).ok();
     }
-    let Some(address) = request.options.metrics() else { return Ok(None) };
+    let Some(address) = request.options.metrics else { return Ok(None) };
     if live.is_some_and(|mount| spec::resolve(&request.spec).is_ok_and(|device| device == mount.source)) {
         bail!("{} is already mounted on {}", request.spec.display(), point.display());
     }

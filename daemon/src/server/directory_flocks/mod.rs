@@ -73,7 +73,7 @@ pub(super) fn start(
     (tracker, fs): (&Arc<Tracker>, FsId),
     inheritance: Option<&mut Inheritance>,
 ) {
-    let is_wanted = volume.mode.is_shared() && plan.options.term("locks") != Some("local");
+    let is_wanted = volume.mode.is_shared() && !plan.options.has_local_locks;
     let (true, Some(locks), Some(cluster)) = (is_wanted, volume.frontend.locks(), volume.cluster()) else { return };
     let flocks = Arc::new_cyclic(|this| DirectoryFlocks {
         this: Weak::clone(this),

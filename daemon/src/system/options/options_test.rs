@@ -1,6 +1,13 @@
-use super::*;
+use std::time::Duration;
 
-fn parse(list: &str) -> Result<Options, MountError> {
+use fs_core::fs::{DataOrder, NewOwner};
+use fs_core::quota::QuotaMode;
+use fs_core::volume::atime::AtimePolicy;
+
+use super::*;
+use crate::system::settings;
+
+fn parse(list: &str) -> Result<Options, OptionError> {
     Options::parse(&[list], false)
 }
 
@@ -36,13 +43,13 @@ fn the_last_of_contradicting_options_counts() {
 #[test]
 fn quotas_are_off_unless_asked_for() {
     let mode = |list| parse(list).unwrap().fs.quota;
-    assert_eq!(mode("single"), quota::QuotaMode::Off);
-    assert_eq!([mode("quota"), mode("quota=on")], [quota::QuotaMode::On; 2]);
-    assert_eq!([mode("quota,noquota"), mode("quota=on,quota=off")], [quota::QuotaMode::Off; 2]);
-    assert_eq!([mode("quota=account"), mode("quota=quiet")], [quota::QuotaMode::Account, quota::QuotaMode::Quiet]);
+    assert_eq!(mode("single"), QuotaMode::Off);
+    assert_eq!([mode("quota"), mode("quota=on")], [QuotaMode::On; 2]);
+    assert_eq!([mode("quota,noquota"), mode("quota=on,quota=off")], [QuotaMode::Off; 2]);
+    assert_eq!([mode("quota=account"), mode("quota=quiet")], [QuotaMode::Account, QuotaMode::Quiet]);
     assert_eq!(parse("quota_quantum=5").unwrap().fs.quota_quantum, Duration::from_secs(5));
     for wrong in ["quota=", "quota=yes", "quota_quantum=0", "quota_quantum=x"] {
-        assert!(matches!(parse(wrong), Err(MountError::BadValue { .. })), "{wrong}");
+        assert!(matches!(parse(wrong), Err(OptionError::BadValue { .. })), "{wrong}");
     }
 }
 
@@ -54,7 +61,7 @@ fn sizes_and_times_are_read_with_their_limits() {
     for wrong in
         ["cache=", "cache=1", "cache=5X", "cache=99999999T", "cache=-1G", "commit=0", "commit=x", "commit=9999"]
     {
-        assert!(matches!(parse(wrong), Err(MountError::BadValue { .. })), "{wrong}");
+        assert!(matches!(parse(wrong), Err(OptionError::BadValue { .. })), "{wrong}");
     }
 }
 
@@ -64,9 +71,9 @@ fn the_transport_is_native_unless_another_one_is_asked_for() {
     assert_eq!(parse("transport=fuser").unwrap().transport, Transport::Fuser);
     assert_eq!(parse("transport=fuser,transport=native").unwrap().transport, Transport::Native);
     for wrong in ["transport=", "transport=libfuse", "transport=Native"] {
-        assert!(matches!(parse(wrong), Err(MountError::BadValue { .. })), "{wrong}");
+        assert!(matches!(parse(wrong), Err(OptionError::BadValue { .. })), "{wrong}");
     }
-    assert!(matches!(parse("transport"), Err(MountError::UnknownOption(_))));
+    assert!(matches!(parse("transport"), Err(OptionError::UnknownOption(_))));
 }
 
 #[test]
@@ -107,7 +114,7 @@ fn data_is_ordered_unless_asked_otherwise() {
     let order = |list| parse(list).unwrap().fs.data;
     assert_eq!([order("single"), order("data=ordered"), order("data=writeback,data=ordered")], [DataOrder::Ordered; 3]);
     assert_eq!(order("data=writeback"), DataOrder::Writeback);
-    assert!(matches!(parse("data=journal"), Err(MountError::BadValue { .. })));
+    assert!(matches!(parse("data=journal"), Err(OptionError::BadValue { .. })));
 }
 
 #[test]
@@ -123,15 +130,15 @@ fn norecovery_implies_read_only() {
 #[test]
 fn errors_panic_is_refused() {
     assert!(parse("errors=withdraw").is_ok());
-    assert!(matches!(parse("errors=panic"), Err(MountError::Panic)));
-    assert!(matches!(parse("errors=remount-ro"), Err(MountError::UnknownOption(_))));
+    assert!(matches!(parse("errors=panic"), Err(OptionError::Panic)));
+    assert!(matches!(parse("errors=remount-ro"), Err(OptionError::UnknownOption(_))));
 }
 
 #[test]
 fn unsupported_options_are_refused_by_name() {
     for option in ["meta", "iface=eth0"] {
         match parse(option) {
-            Err(MountError::NotYet { option: named, .. }) => assert_eq!(named, option),
+            Err(OptionError::NotYet { option: named, .. }) => assert_eq!(named, option),
             other => panic!("{option}: {other:?}"),
         }
     }
@@ -141,14 +148,14 @@ fn unsupported_options_are_refused_by_name() {
 fn node_addr_and_port_set_the_identity() {
     let identity = parse("node=a,addr=192.0.2.1,addr=2001:db8::1,port=7000").unwrap().identity;
     assert_eq!((identity.name.as_deref(), identity.addresses.len(), identity.port), (Some("a"), 2, 7000));
-    assert!(matches!(parse("addr=nowhere"), Err(MountError::BadValue { .. })));
+    assert!(matches!(parse("addr=nowhere"), Err(OptionError::BadValue { .. })));
 }
 
 #[test]
 fn dead_after_shortens_the_default_lease_and_refuses_a_longer_explicit_one() {
     let times = |list| {
         let options = parse(list).unwrap();
-        (options.identity.lease.map(|lease| lease.as_ms()), options.dead_after().map(|time| time.as_ms()))
+        (options.identity.lease.map(|lease| lease.as_ms()), options.dead_after.map(|time| time.as_ms()))
     };
     assert_eq!(times("rw"), (None, None));
     assert_eq!(times("dead_after=9,dead_after=120"), (Some(2500), Some(120_000)));
@@ -167,7 +174,7 @@ fn lease_and_fence_are_parsed_and_validated() {
     assert_eq!(identity.lease.unwrap().as_ms(), 2500);
     assert!(matches!(identity.fencing.method, Method::Agent(agent) if agent.program == "fence_virt"));
     for wrong in ["lease=0.5", "lease=61", "lease=-1", "lease=nan", "lease=inf", "lease=", "fence=none"] {
-        assert!(matches!(parse(wrong), Err(MountError::BadValue { .. })), "{wrong}");
+        assert!(matches!(parse(wrong), Err(OptionError::BadValue { .. })), "{wrong}");
     }
 }
 
@@ -175,7 +182,7 @@ fn lease_and_fence_are_parsed_and_validated() {
 fn unknown_options_are_refused_unless_sloppy() {
     for option in ["nonsense", "single=1", "commit", "ro=1", "uid=0"] {
         match parse(option) {
-            Err(MountError::UnknownOption(named)) => assert_eq!(named, option.replace(['0', '1'], "...")),
+            Err(OptionError::UnknownOption(named)) => assert_eq!(named, option.replace(['0', '1'], "...")),
             other => panic!("{option}: {other:?}"),
         }
     }
@@ -217,10 +224,10 @@ fn a_quoted_context_keeps_its_commas() {
 #[test]
 fn metrics_need_an_address_and_the_token_a_file() {
     let options = Options::parse(&["metrics=127.0.0.1:1,metrics=[::]:2,metrics_token=/etc/token"], false).unwrap();
-    assert_eq!((options.metrics(), options.metrics_token()), ("[::]:2".parse().ok(), Some(Path::new("/etc/token"))));
+    assert_eq!((options.metrics, options.metrics_token), ("[::]:2".parse().ok(), Some("/etc/token".into())));
     for option in ["metrics", "metrics=9745", "metrics=host:1", "metrics=127.0.0.1:0", "metrics_token=secret"] {
         let error = Options::parse(&[option], false).unwrap_err();
-        assert!(matches!(error, MountError::BadValue { .. }) && !error.to_string().contains("secret"), "{error}");
+        assert!(matches!(error, OptionError::BadValue { .. }) && !error.to_string().contains("secret"), "{error}");
     }
 }
 
