@@ -1,21 +1,21 @@
 //! Carries messages between daemon and proxy over a Unix socket, each with at most one descriptor.
 
-#![allow(unsafe_code)] // The standard library has neither `SOCK_SEQPACKET` nor a stable `SCM_RIGHTS`.
-
-use std::io;
-use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd, RawFd};
+use std::io::{self, IoSlice, IoSliceMut};
+use std::mem::MaybeUninit;
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::net::UnixStream;
 use std::time::Duration;
 
+use rustix::io::retry_on_intr;
+use rustix::net::{
+    self, AddressFamily, RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer,
+    SendAncillaryMessage, SendFlags, SocketFlags, SocketType,
+};
+
 /// More than a notification with the longest name.
 pub const MESSAGE_MAX_BYTES: usize = 8192;
-
-/// A control message with one descriptor, padded as `CMSG_SPACE` does.
-#[repr(C)]
-struct Rights {
-    header: libc::cmsghdr,
-    fd: RawFd,
-}
+/// The size of a control message with one descriptor.
+const RIGHTS_BYTES: usize = rustix::cmsg_space!(ScmRights(1));
 
 /// One end of a `SOCK_SEQPACKET` socket pair.
 #[derive(Debug)]
@@ -23,15 +23,8 @@ pub struct MessageSocket(UnixStream);
 
 impl MessageSocket {
     pub fn pair() -> io::Result<(Self, Self)> {
-        let mut fds = [0; 2];
-        // SAFETY: the call writes two descriptors to `fds`.
-        if unsafe { libc::socketpair(libc::AF_UNIX, libc::SOCK_SEQPACKET | libc::SOCK_CLOEXEC, 0, fds.as_mut_ptr()) }
-            != 0
-        {
-            return Err(io::Error::last_os_error());
-        }
-        // SAFETY: both descriptors are new.
-        Ok(fds.map(|fd| Self::from(unsafe { OwnedFd::from_raw_fd(fd) })).into())
+        let (one, other) = net::socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None)?;
+        Ok((one.into(), other.into()))
     }
 
     /// Makes [`MessageSocket::receive`] fail with `WouldBlock` after `timeout`.
@@ -41,62 +34,28 @@ impl MessageSocket {
 
     /// Sends `message`, which must not be empty, with a copy of `fd`.
     pub fn send(&self, message: &[u8], fd: Option<BorrowedFd<'_>>) -> io::Result<()> {
-        let mut data = libc::iovec { iov_base: message.as_ptr().cast_mut().cast(), iov_len: message.len() };
-        let mut rights = Rights::new(fd.map_or(-1, |fd| fd.as_raw_fd()));
-        let header = header(&mut data, fd.map(|_| &mut rights));
-        // SAFETY: the header points to `data`, `message` and `rights`, which outlive the call and are only read.
-        retry(|| unsafe { libc::sendmsg(self.0.as_raw_fd(), &raw const header, libc::MSG_NOSIGNAL) }).map(drop)
+        let mut space = [MaybeUninit::uninit(); RIGHTS_BYTES];
+        let mut rights = SendAncillaryBuffer::new(&mut space);
+        if fd.is_some() {
+            rights.push(SendAncillaryMessage::ScmRights(fd.as_slice()));
+        }
+        retry_on_intr(|| net::sendmsg(self, &[IoSlice::new(message)], &mut rights, SendFlags::NOSIGNAL))?;
+        Ok(())
     }
 
     /// Receives one message. Fails with `UnexpectedEof` when the other end is closed.
     pub fn receive(&self) -> io::Result<(Vec<u8>, Option<OwnedFd>)> {
         let mut message = [0; MESSAGE_MAX_BYTES];
-        let mut rights = Rights::new(-1);
-        let mut data = libc::iovec { iov_base: message.as_mut_ptr().cast(), iov_len: message.len() };
-        let mut header = header(&mut data, Some(&mut rights));
-        // SAFETY: the header points to `data`, `message` and `rights`, which outlive the call, with their sizes.
-        let len = retry(|| unsafe { libc::recvmsg(self.0.as_raw_fd(), &raw mut header, libc::MSG_CMSG_CLOEXEC) })?;
-        // SAFETY: these sockets get no other control message, so the kernel has written a new descriptor or nothing.
-        let fd = (rights.fd >= 0).then(|| unsafe { OwnedFd::from_raw_fd(rights.fd) });
+        let mut space = [MaybeUninit::uninit(); RIGHTS_BYTES];
+        let mut rights = RecvAncillaryBuffer::new(&mut space);
+        let mut data = [IoSliceMut::new(&mut message)];
+        let len = retry_on_intr(|| net::recvmsg(self, &mut data, &mut rights, RecvFlags::CMSG_CLOEXEC))?.bytes;
+        let fd = rights.drain().find_map(|control| match control {
+            RecvAncillaryMessage::ScmRights(mut fds) => fds.next(),
+            _ => None,
+        });
         let message = message.get(..len).filter(|message| !message.is_empty());
         Ok((message.ok_or(io::ErrorKind::UnexpectedEof)?.to_vec(), fd))
-    }
-}
-
-impl Rights {
-    fn new(fd: RawFd) -> Self {
-        // SAFETY: all fields are integers.
-        let mut header: libc::cmsghdr = unsafe { std::mem::zeroed() };
-        header.cmsg_level = libc::SOL_SOCKET;
-        header.cmsg_type = libc::SCM_RIGHTS;
-        header.cmsg_len = length(size_of::<libc::cmsghdr>() + size_of::<RawFd>());
-        Self { header, fd }
-    }
-}
-
-fn header(data: &mut libc::iovec, rights: Option<&mut Rights>) -> libc::msghdr {
-    // SAFETY: all fields are integers or pointers that may be null.
-    let mut header: libc::msghdr = unsafe { std::mem::zeroed() };
-    header.msg_iov = data;
-    header.msg_iovlen = 1;
-    if let Some(rights) = rights {
-        header.msg_control = std::ptr::from_mut(rights).cast();
-        header.msg_controllen = length(size_of::<Rights>());
-    }
-    header
-}
-
-/// The type of a length differs between C libraries.
-fn length<T: TryFrom<usize> + Default>(bytes: usize) -> T {
-    T::try_from(bytes).unwrap_or_default()
-}
-
-fn retry(mut call: impl FnMut() -> isize) -> io::Result<usize> {
-    loop {
-        match usize::try_from(call()).map_err(|_| io::Error::last_os_error()) {
-            Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-            result => return result,
-        }
     }
 }
 

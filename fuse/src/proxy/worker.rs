@@ -10,6 +10,7 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use block::ofd::{self, LockType};
+use rustix::thread::UnshareFlags;
 use support::proc;
 
 use super::socket::MessageSocket;
@@ -73,9 +74,7 @@ fn start(socket: &OwnedFd, execute: Execute) -> io::Result<JoinHandle<()>> {
 /// Returns this thread's copy of `kept`, and closes its other descriptors.
 pub fn isolate(kept: RawFd) -> io::Result<OwnedFd> {
     // SAFETY: this thread uses only `kept` and the descriptors that it gets afterwards, and passes none to another.
-    if unsafe { libc::unshare(libc::CLONE_FILES | libc::CLONE_FS) } != 0 {
-        return Err(io::Error::last_os_error());
-    }
+    unsafe { rustix::thread::unshare_unsafe(UnshareFlags::FILES | UnshareFlags::FS) }?;
     let copies: Vec<RawFd> = proc::numbers("thread-self", "fd")?;
     for fd in copies.into_iter().filter(|fd| ![kept, libc::STDERR_FILENO].contains(fd)) {
         // SAFETY: the table is this thread's copy, and no value on this thread owns one of its descriptors.

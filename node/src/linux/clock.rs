@@ -1,5 +1,4 @@
 //! The clock of leases, and wall-clock time.
-#![allow(unsafe_code)] // `clock_gettime`: the standard library has no clock that runs during suspend.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -15,9 +14,7 @@ use crate::runtime::platform;
 
 /// Microseconds since boot, including time in suspend (`CLOCK_BOOTTIME`).
 pub fn now() -> Tick {
-    let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
-    // SAFETY: `time` is a valid timespec that the call fills. It fails for unknown clocks only.
-    unsafe { libc::clock_gettime(libc::CLOCK_BOOTTIME, &raw mut time) };
+    let time = rustix::time::clock_gettime(rustix::time::ClockId::Boottime);
     let seconds = u64::try_from(time.tv_sec).unwrap_or(0);
     let nanos = u64::try_from(time.tv_nsec).unwrap_or(0);
     Tick(seconds.saturating_mul(1_000_000).saturating_add(nanos / 1000))

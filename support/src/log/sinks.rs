@@ -1,12 +1,13 @@
 //! The log destinations whose reader can stall: journald and standard error.
 
 use std::io;
-use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixDatagram;
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::{FileType, Mode, OFlags};
 use rustix::io::Errno;
+use rustix::net::SendFlags;
 use rustix::stdio::stderr;
 
 use super::MESSAGE_BYTES_MAX;
@@ -98,12 +99,7 @@ impl StandardError {
 impl Sink for StandardError {
     fn try_send(&self, bytes: &[u8]) -> io::Result<usize> {
         match self {
-            Self::Socket => {
-                let flags = libc::MSG_DONTWAIT | libc::MSG_NOSIGNAL;
-                // SAFETY: the pointer and the length describe `bytes`.
-                let sent = unsafe { libc::send(stderr().as_raw_fd(), bytes.as_ptr().cast(), bytes.len(), flags) };
-                usize::try_from(sent).map_err(|_| io::Error::last_os_error())
-            }
+            Self::Socket => Ok(rustix::net::send(stderr(), bytes, SendFlags::DONTWAIT | SendFlags::NOSIGNAL)?),
             Self::Reopened(fd) => Ok(rustix::io::write(fd, bytes)?),
             Self::Blocking => Err(io::ErrorKind::WouldBlock.into()),
         }
