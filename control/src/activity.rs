@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use super::ExtendedCommand;
 use super::client::{Client, ControlError};
-pub use crate::latency::{LATENCY_BOUNDS_US, Latency};
+pub use support::latency::{LATENCY_BOUNDS_US, Latency};
 
 /// The FUSE request that waits for another program's file lock. Its latency says nothing about the filesystem.
 pub const BLOCKING_LOCK_REQUEST: &str = "SETLKW";

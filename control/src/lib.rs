@@ -38,7 +38,6 @@ pub mod copy;
 pub mod faults;
 pub mod fence;
 pub mod file_locks;
-pub mod latency;
 pub mod loss;
 pub mod path;
 pub mod quotas;

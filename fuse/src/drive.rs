@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use async_task::{Runnable, ScheduleInfo, WithInfo};
 use futures_util::FutureExt;
-use node::runtime::platform::Clock;
+use futures_util::future::BoxFuture;
 use parking_lot::{Condvar, Mutex};
 use tokio::runtime::Handle;
 
@@ -32,7 +32,13 @@ pub struct OperationDriver {
 #[derive(Debug, Clone)]
 enum TaskSpawner {
     Runtime(Handle),
-    Simulation(Arc<dyn Clock>),
+    Simulation(Arc<dyn SimulatedTasks>),
+}
+
+/// The executor of a simulation.
+pub trait SimulatedTasks: std::fmt::Debug + Send + Sync {
+    /// Runs a task to its end, but not within this call.
+    fn spawn(&self, task: BoxFuture<'static, ()>);
 }
 
 /// The number of operations in flight.
@@ -67,8 +73,8 @@ impl OperationDriver {
         Self { executor: TaskSpawner::Runtime(runtime), in_flight: Arc::default() }
     }
 
-    pub fn simulated(clock: Arc<dyn Clock>) -> Self {
-        Self { executor: TaskSpawner::Simulation(clock), in_flight: Arc::default() }
+    pub fn simulated(tasks: Arc<dyn SimulatedTasks>) -> Self {
+        Self { executor: TaskSpawner::Simulation(tasks), in_flight: Arc::default() }
     }
 
     pub fn is_idle(&self) -> bool {
@@ -97,9 +103,9 @@ impl OperationDriver {
         let operation = operation.map(move |()| drop(guard));
         let first = match &self.executor {
             TaskSpawner::Runtime(runtime) => runtime,
-            TaskSpawner::Simulation(clock) => {
+            TaskSpawner::Simulation(tasks) => {
                 let mut operation = operation.boxed();
-                return (&mut operation).now_or_never().unwrap_or_else(|| clock.spawn_boxed(operation));
+                return (&mut operation).now_or_never().unwrap_or_else(|| tasks.spawn(operation));
             }
         };
         let runtime = first.clone();

@@ -8,10 +8,10 @@ use std::time::{Duration, Instant};
 
 use fs_core::types::fast::HashMap;
 use parking_lot::Mutex;
+use support::latency::Latency;
 
 use super::FuseNodeId;
 use super::accounting::{Accounting, Interval};
-use super::latency::Latency;
 use super::signals::is_dying;
 
 /// The requests in flight of a session, with their interruptions, counts and latencies. All its threads share this.

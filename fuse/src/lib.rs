@@ -6,7 +6,6 @@
 
 use std::time::Duration;
 
-use control::latency;
 use fs_core::error::FsError;
 use fs_core::types::addr::InodeNo;
 use fs_core::types::attr::{Attr, Caller, FileKind, Ownership, Timestamp};
@@ -31,9 +30,9 @@ mod session;
 pub mod signals;
 pub mod syscall;
 
-pub use control::LEDGER_VERSION;
 pub use mounts::features::{FUSE_MINOR_OLDEST, supports_shared_mappings};
 
+pub use drive::SimulatedTasks;
 pub use interruption::{InFlightRequests, Interruption, RequestSummary};
 pub use ioctl::{Ioctl, IoctlCaller, IoctlReply, Trim};
 pub use lock::{AdvisoryLock, LockKind};

@@ -63,6 +63,15 @@ pub struct SteppedSession<S> {
     tracker: Arc<Tracker>,
 }
 
+#[derive(Debug)]
+struct Tasks(Arc<dyn node::runtime::platform::Clock>);
+
+impl fuse::SimulatedTasks for Tasks {
+    fn spawn(&self, task: futures_util::future::BoxFuture<'static, ()>) {
+        self.0.spawn_boxed(task);
+    }
+}
+
 impl<S: Service> SteppedSession<S> {
     pub fn new(
         service: Arc<S>,
@@ -71,9 +80,9 @@ impl<S: Service> SteppedSession<S> {
         kernel: Box<dyn ReplySink>,
     ) -> io::Result<Self> {
         let kernel = (FuseChannel::to_model(kernel)?, protocol);
-        let clock = Arc::clone(&tracker.host.clock);
+        let tasks = Arc::new(Tasks(Arc::clone(&tracker.host.clock)));
         Ok(Self {
-            transport: SteppedTransport::new((service, Arc::<Tracker>::clone(&tracker)), kernel, clock),
+            transport: SteppedTransport::new((service, Arc::<Tracker>::clone(&tracker)), kernel, tasks),
             tracker,
         })
     }
@@ -113,7 +122,7 @@ impl<S: Service> SteppedSession<S> {
 
     /// Returns when the last request has ended.
     pub async fn end(&self) {
-        self.transport.end(&*self.tracker.host.clock).await;
+        self.transport.end(|duration| self.tracker.host.clock.sleep(duration)).await;
     }
 }
 

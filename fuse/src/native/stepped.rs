@@ -3,10 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use node::runtime::platform::Clock;
-
 use super::intercept::{Interceptor, Receipt};
 use super::{Buffer, FuseChannel, Negotiated, OperationDriver, Shared};
+use crate::drive::SimulatedTasks;
 use crate::{FuseProtocol, Service, TransportOptions};
 
 pub struct SteppedTransport<S>(Arc<Shared<S>>);
@@ -15,11 +14,11 @@ impl<S: Service> SteppedTransport<S> {
     pub fn new(
         (service, interceptor): (Arc<S>, Arc<dyn Interceptor>),
         (channel, protocol): (FuseChannel, FuseProtocol),
-        clock: Arc<dyn Clock>,
+        tasks: Arc<dyn SimulatedTasks>,
     ) -> Self {
         Self(Arc::new(Shared {
             service,
-            driver: OperationDriver::simulated(clock),
+            driver: OperationDriver::simulated(tasks),
             requests: Arc::default(),
             retrievals: Arc::default(),
             late: None,
@@ -42,11 +41,11 @@ impl<S: Service> SteppedTransport<S> {
         self.0.channels.first().is_some_and(|channel| self.0.serve(channel, request, Some(receipt), None).is_ok())
     }
 
-    pub async fn end(&self, clock: &dyn Clock) {
+    pub async fn end<F: Future<Output = ()>>(&self, sleep: impl Fn(Duration) -> F) {
         self.0.requests.abandon();
         self.0.service.ending();
         while !self.0.driver.is_idle() {
-            clock.sleep(Duration::from_millis(5)).await;
+            sleep(Duration::from_millis(5)).await;
         }
     }
 }
