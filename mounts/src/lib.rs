@@ -3,10 +3,12 @@
 
 pub mod client;
 pub mod connection;
+pub mod dead;
 pub mod event_program;
 pub mod faults;
 pub mod features;
 pub mod fstab;
+pub mod login_session;
 pub mod mountinfo;
 pub mod registry;
 pub mod restart;

@@ -7,7 +7,6 @@ use anyhow::{Context, anyhow, bail, ensure};
 use block::claim::{Claim, Sharing};
 use clap::Args;
 use control::faults::{Cleared, Faults};
-use daemon::system::leftover;
 use inspect::health::faults;
 use inspect::volume::Volume;
 use inspect::{cluster_area, presence};
@@ -55,7 +54,7 @@ impl Run for Clear {
             }
             ResolvedSpec::Device(device) => {
                 let point = target::resolve(&self.spec).unwrap_or_else(|_| self.spec.clone());
-                if leftover::failing().iter().any(|mount| mount.point == point) {
+                if mounts::dead::failing().iter().any(|mount| mount.point == point) {
                     bail!("{}: the mount has no daemon; see 'lunfs status'", self.spec.display());
                 }
                 let outcome = on_disk(&device).with_context(|| device.display().to_string())?;

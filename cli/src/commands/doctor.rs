@@ -5,7 +5,6 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use clap::Args;
-use daemon::system::leftover;
 use daemon::system::options::Options;
 use inspect::doctor::{Finding, Verdict, examine_host, examine_with};
 use monitor::Part;
@@ -78,7 +77,7 @@ fn check_all(out: &mut Printer) -> anyhow::Result<bool> {
         let name = escape(spec.as_os_str().as_encoded_bytes());
         out.headed_section(&name, &format!("{name}:"))?;
         is_well &= check_volume(out, spec).or_else(|error| out.field("error", format!("{error:#}")).map(|()| false))?;
-        if leftover::failing().iter().any(|mount| mount.point == *spec) {
+        if mounts::dead::failing().iter().any(|mount| mount.point == *spec) {
             out.field("mount", "it has no daemon; see 'lunfs status'")?;
             is_well = false;
         }

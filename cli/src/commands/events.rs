@@ -8,7 +8,6 @@ use std::time::Duration;
 use anyhow::{Context, bail};
 use clap::Args;
 use cluster::area::ring::Event;
-use daemon::system::leftover;
 use fs_core::types::attr::Timestamp;
 use inspect::cluster_area;
 use inspect::text::date;
@@ -84,7 +83,8 @@ impl Run for Events {
 /// The device of the only volume that is mounted on this host, with or without a daemon.
 fn only_device() -> anyhow::Result<PathBuf> {
     let served = Daemon::all().into_iter().map(|daemon| daemon.device().to_owned());
-    let mut devices: BTreeSet<PathBuf> = served.chain(leftover::failing().into_iter().map(|it| it.source)).collect();
+    let mut devices: BTreeSet<PathBuf> =
+        served.chain(mounts::dead::failing().into_iter().map(|it| it.source)).collect();
     if devices.len() > 1 {
         let names: Vec<_> = devices.iter().map(|device| escape(device.as_os_str().as_encoded_bytes())).collect();
         bail!("several volumes are mounted; name one of them: {}", names.join(", "));

@@ -6,7 +6,6 @@ use std::process::ExitCode;
 use anyhow::{Context, anyhow, bail, ensure};
 use block::claim::{Claim, Sharing};
 use clap::Args;
-use daemon::system::leftover;
 use inspect::volume::Volume;
 use inspect::{cluster_area, presence};
 use mounts::client::{Daemon, ResolvedSpec};
@@ -60,7 +59,7 @@ impl Run for Forget {
             }
             ResolvedSpec::Device(device) => {
                 let point = target::resolve(&self.spec).unwrap_or_else(|_| self.spec.clone());
-                if leftover::failing().iter().any(|mount| mount.point == point) {
+                if mounts::dead::failing().iter().any(|mount| mount.point == point) {
                     bail!("{}: the mount has no daemon; see 'lunfs status'", self.spec.display());
                 }
                 on_disk(&device, &self.node).with_context(|| device.display().to_string())?;

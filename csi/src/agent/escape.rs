@@ -51,7 +51,7 @@ pub fn exec_on_host(program: &Path, arguments: &[OsString]) -> anyhow::Result<In
             .and_then(|()| fs::write(group.join("cgroup.procs"), "0"))
             .with_context(|| format!("cannot leave the pod for the control group {}", group.display()))?;
     }
-    daemon::server::enter_own_scope();
+    mounts::login_session::enter_own_scope();
     rustix::process::setsid().ok();
     Err(Command::new(program).args(arguments).env_remove(PROGRAM_VARIABLE).env("PATH", HOST_PATH).exec()).with_context(
         || format!("the host cannot execute {}; it must be static, on a filesystem without noexec", program.display()),

@@ -1,7 +1,6 @@
 //! Formats the disk once, keeps the pool mounted while the node needs it, and upgrades its daemon.
 
 use anyhow::{Context, bail, ensure};
-use daemon::system::leftover;
 use mounts::mountinfo::Mount;
 use mounts::registry::{self, Registered, State, awaits_daemon};
 use support::proc;
@@ -203,5 +202,5 @@ fn is_abandoned(mount: &Mount) -> bool {
     };
     !awaits_daemon(mount.fs)
         && proc::pids().is_ok_and(|pids| !pids.into_iter().any(is_for_mount))
-        && leftover::dead_at(&mount.point).is_some()
+        && mounts::dead::dead_at(&mount.point).is_some()
 }

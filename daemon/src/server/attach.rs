@@ -32,7 +32,6 @@ use super::superblock;
 use super::takeover::reclaim::record_membership;
 use super::takeover::{Inheritance, InheritedConnection, MountDescription};
 use super::volume::MountedVolume;
-use crate::system::leftover;
 use crate::system::options::{Options, flags_of};
 
 /// The log lists at most this many lost files, and this many processes.
@@ -121,7 +120,7 @@ pub(super) fn attach(
     let filesystem = &volume.fs;
     let mut options = plan.options.clone();
     // If the dead mount is gone, the operator has unmounted it.
-    let dead = || leftover::dead_at(target).ok_or(MountError::Interrupted);
+    let dead = || mounts::dead::dead_at(target).ok_or(MountError::Interrupted);
     let dead = matches!(plan.role, DaemonRole::Remount).then(dead).transpose()?;
     if let Some(dead) = &dead {
         // `mount -o remount` may have changed the flags since the first mount.

@@ -17,11 +17,10 @@ pub use node::linux::boot::{DISKS as BOOT_DISKS, NEW_DISKS};
 use node::linux::layers::DeviceStack;
 use node::linux::{self, boot, progress};
 
-pub use self::login_session::enter_own_scope;
 use crate::guardian::machine::Backoff;
 use crate::guardian::successor;
 use crate::system::options::Options;
-use crate::system::{leftover, utab};
+use crate::system::utab;
 pub use mounts::registry;
 use mounts::target;
 use node::error::{MountError, one_line, status};
@@ -49,7 +48,6 @@ mod guardian_handle;
 mod in_use;
 mod inquiries;
 pub(crate) mod lifecycle;
-mod login_session;
 mod managers;
 mod memory;
 pub(crate) mod mount_watch;
@@ -134,7 +132,7 @@ pub fn detach_companion() {
     rustix::process::setsid().ok();
     std::env::set_current_dir("/").ok();
     support::log::start(false);
-    login_session::leave();
+    mounts::login_session::leave();
 }
 
 /// Mounts and serves as the daemon that [`start`] waits for, or as the replacement of an earlier daemon. Must be called
@@ -147,7 +145,7 @@ pub fn run_as_daemon(request: &MountRequest) -> u8 {
     let kept = Vec::from_iter(inherited.into_iter().flatten().chain(claim));
     let Ok(mut reporter) = Reporter::of_daemon_keeping(&kept) else { return status::SYSTEM };
     support::log::start(false);
-    login_session::leave();
+    mounts::login_session::leave();
     let result = if let Some(backoff) = backoff {
         run_replacement(request, inherited, claim, backoff, &mut reporter)
     } else {
@@ -200,7 +198,7 @@ fn run_replacement(
         .map_err(MountError::system("taking over the mount"))?;
     let working_dir = plan::working_dir();
     let mount_point = request.target.display();
-    if takeover.is_none() && leftover::dead_at(&target::resolve(&request.target)?).is_none() {
+    if takeover.is_none() && mounts::dead::dead_at(&target::resolve(&request.target)?).is_none() {
         tracing::info!(%mount_point, "automatic remount cancelled: the volume has been unmounted");
         return Ok(());
     }

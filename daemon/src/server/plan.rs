@@ -125,7 +125,7 @@ impl MountPaths {
         let volume_uuid = match role {
             DaemonRole::First => None,
             DaemonRole::Successor(takeover) => Some(takeover.description.volume),
-            DaemonRole::Remount => leftover::dead_at(&target).and_then(|dead| Record::left_by(dead.fs)?.volume),
+            DaemonRole::Remount => mounts::dead::dead_at(&target).and_then(|dead| Record::left_by(dead.fs)?.volume),
         };
         let device = device_of(&request.spec, volume_uuid, role.durable())?;
         block::refuse_vhd_set(&device)?;

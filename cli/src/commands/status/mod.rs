@@ -10,7 +10,6 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::Args;
-use daemon::system::leftover;
 use inspect::health::disk::DiskStatus;
 use inspect::health::mount::{Replies, ask, ask_with_quotas, failure, hung, no_daemon, waiting};
 use monitor::Health;
@@ -86,7 +85,7 @@ impl Status {
         // Full quotas leave the health as it is, and finding them reads the whole quota file under its glock.
         let query: Query = if self.check || self.watch { ask } else { ask_with_quotas };
         let mut sources: Vec<Source> = if self.spec.is_empty() {
-            let failed = leftover::failing().into_iter().map(Source::Failed);
+            let failed = mounts::dead::failing().into_iter().map(Source::Failed);
             let unserved = failed.chain(WaitingMount::all().into_iter().map(Source::Waiting));
             concurrently(Daemon::all(), |daemon| Source::ask(daemon, query)).into_iter().chain(unserved).collect()
         } else {
@@ -140,7 +139,7 @@ impl Source {
             Ok(ResolvedSpec::Mounted(daemon)) => Self::ask(daemon, query),
             Ok(ResolvedSpec::Device(device)) => {
                 let point = target::resolve(spec).unwrap_or_else(|_| spec.to_owned());
-                match leftover::failing().into_iter().find(|mount| mount.point == point) {
+                match mounts::dead::failing().into_iter().find(|mount| mount.point == point) {
                     Some(mount) => Self::Failed(mount),
                     None => Self::Disk(Box::new(DiskStatus::read(&device)?)),
                 }

@@ -13,7 +13,7 @@ const MOVE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Moves this process into a scope of its own in `system.slice`, if it would otherwise be stopped with its caller. The
 /// scope lasts until its processes have exited. If the move fails, the mount works only as long as the session lasts.
-pub(super) fn leave() {
+pub fn leave() {
     if must_leave() {
         enter_own_scope();
     }
@@ -21,7 +21,7 @@ pub(super) fn leave() {
 
 /// Moves this process into a scope unit of its own, if the host runs systemd.
 pub fn enter_own_scope() {
-    if !mounts::fstab::has_systemd() {
+    if !crate::fstab::has_systemd() {
         return;
     }
     let pid = std::process::id().to_string();
