@@ -53,7 +53,7 @@ pub(crate) const fn is_data_sync(open_flags: u32) -> bool {
     open_flags & libc::O_SYNC.cast_unsigned() == O_DSYNC
 }
 
-/// Unknown flags are refused. A transport that supports [`RENAME_WHITEOUT`] removes that flag first.
+/// Unknown flags are refused. The transport removes [`RENAME_WHITEOUT`] first.
 pub(crate) fn rename_mode(flags: u32) -> Result<RenameMode, Errno> {
     match flags {
         0 => Ok(RenameMode::Replace),

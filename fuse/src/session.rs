@@ -7,7 +7,7 @@ use std::sync::Arc;
 use tokio::runtime::Handle;
 
 use super::drive::OperationDriver;
-use super::fuser::FuserSession;
+use super::fuser::{FuserSession, HeldDestroy};
 use super::interruption::InFlightRequests;
 use super::native::intercept::Interceptor;
 use super::native::{NativeSession, Notifier, PendingDestroy};
@@ -30,7 +30,8 @@ enum Inner<S: Service> {
 #[derive(Debug)]
 #[must_use = "umount(2) returns when it is dropped, so that everything has to be on disk before"]
 pub struct Ended {
-    _destroy: Option<PendingDestroy>,
+    _native: Option<PendingDestroy>,
+    _fuser: Option<HeldDestroy>,
 }
 
 impl<S: Service> Session<S> {
@@ -93,12 +94,12 @@ impl<S: Service> Session<S> {
     pub fn run(self) -> io::Result<Ended> {
         let in_flight = self.in_flight();
         let served = match self.inner {
-            Inner::Native(session) => session.run().map(Some),
-            Inner::Fuser(session) => session.run().map(|()| None),
+            Inner::Native(session) => session.run().map(|destroy| Ended { _native: Some(destroy), _fuser: None }),
+            Inner::Fuser(session) => session.run().map(|destroy| Ended { _native: None, _fuser: Some(destroy) }),
         };
         in_flight.abandon();
         self.service.ending();
         self.driver.wait_until_idle();
-        served.map(|destroy| Ended { _destroy: destroy })
+        served
     }
 }

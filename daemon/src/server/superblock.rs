@@ -4,7 +4,7 @@
 //! | --- | --- | --- |
 //! | block device, not held by another mount | `fuseblk` on a [served anchor](super::anchor) | `fuseblk` |
 //! | held block device, image file | the same | `fuseblk` on an empty anchor |
-//! | no anchor is available; `-o transport=fuser` | the node commits each change | the same |
+//! | no anchor is available | the node commits each change | the same |
 //!
 //! From Linux 7.4, SYNCFS also reaches a mount of the type `fuse`. But umount(2) still waits only on `fuseblk`.
 
@@ -16,8 +16,8 @@ use std::time::Duration;
 
 use block::claim::Claim;
 use fs_core::fs::Fs;
+use fuse::Ended;
 use fuse::syscall::{self, Source};
-use fuse::{Ended, Transport};
 use mounts::features;
 use mounts::mountinfo::{FsId, FsType};
 use node::error::MountError;
@@ -42,13 +42,12 @@ pub(super) fn create(
     let device = &paths.device;
     let target = &paths.target;
     let source = |kind| Source { kind, device: &paths.source, block_bytes: fs.block_size_bytes() };
-    let is_native = options.transport == Transport::Native;
-    let wants_syncfs = is_native && features::supports_syncfs();
+    let wants_syncfs = features::supports_syncfs();
     // NFS-Ganesha builds file handles from the UUID of the device behind `st_dev`, or else from `st_dev` itself, which
     // changes. It runs on mounts with `single` or `services`.
-    let needs_uuid = is_native && (options.single || options.runs_services);
+    let needs_uuid = options.single || options.runs_services;
     let warn = |error: std::io::Error| tracing::warn!(mount_point = %target.display(), %error, "cannot mount on a loop device");
-    if is_native && !wants_syncfs && needs_sync(options) {
+    if !wants_syncfs && needs_sync(options) {
         let uuid = (needs_uuid && !device.is_file()).then(|| fs.uuid());
         match super::anchor::mount(fuse, source(FsType::FuseBlk), target, options, uuid) {
             Ok(()) => return Ok(FsType::FuseBlk),
@@ -115,7 +114,7 @@ fn commit_each_change(fs: &Fs, target: &Path, cause: &str) {
     fs.make_synchronous();
     tracing::warn!(
         mount_point = %target.display(),
-        "sync(2) does not reach this mount, because {cause}; the node commits each change before its reply, which is slow. Mount the volume again, with a free loop device and transport=native"
+        "sync(2) does not reach this mount, because {cause}; the node commits each change before its reply, which is slow. Mount the volume again, with a free loop device"
     );
 }
 

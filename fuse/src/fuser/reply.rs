@@ -1,9 +1,22 @@
 //! Sends the results of handlers through fuser's reply objects.
 
-use fuser::{FopenFlags, Generation, ReplyAttr, ReplyEmpty, ReplyEntry, ReplyXattr};
+use fuser::{FileHandle, FopenFlags, Generation, ReplyAttr, ReplyCreate, ReplyEmpty, ReplyEntry, ReplyXattr};
 
 use super::super::{Attributes, Entry, Errno, Opened};
 use super::convert;
+
+/// This transport uses no file handles; the node ID identifies the file.
+pub(super) const NO_HANDLE: FileHandle = FileHandle(0);
+
+pub(super) fn send_created(reply: ReplyCreate, result: Result<(Entry, Opened), Errno>) {
+    match result {
+        Ok((entry, opened)) => {
+            let attr = convert::file_attr(&entry.attr, entry.node.0);
+            reply.created(&entry.valid, &attr, Generation(entry.attr.generation), NO_HANDLE, open_flags(opened));
+        }
+        Err(errno) => reply.error(errno.into()),
+    }
+}
 
 pub(super) fn send_entry(reply: ReplyEntry, result: Result<Entry, Errno>) {
     match result {

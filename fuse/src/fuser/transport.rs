@@ -17,17 +17,17 @@ use fuser::{
     ReplyLseek, ReplyOpen, ReplyPoll, ReplyStatfs, ReplyWrite, ReplyXattr, Request, SecurityContext, Whence,
     WriteFlags, XattrFlags,
 };
+use mounts::features;
 
 use super::super::drive::OperationDriver;
 use super::super::interruption::Interruption;
 use super::super::ioctl::Ioctl;
 use super::super::service::Service;
 use super::super::{Errno, LookupResult, Reader, TransportOptions, linux};
+use super::DestroyHook;
 use super::convert;
-use super::reply::{open_flags, send_attributes, send_empty, send_entry, send_sized};
+use super::reply::{NO_HANDLE, open_flags, send_attributes, send_created, send_empty, send_entry, send_sized};
 
-/// This transport uses no file handles; the node ID identifies the file.
-const NO_HANDLE: FileHandle = FileHandle(0);
 /// The number of entries to look up for one READDIRPLUS reply.
 const READDIRPLUS_ENTRIES_MAX: usize = 128;
 
@@ -46,6 +46,7 @@ const WANTED: InitFlags = InitFlags::FUSE_ASYNC_READ
     .union(InitFlags::FUSE_CACHE_SYMLINKS)
     .union(InitFlags::FUSE_MAX_PAGES)
     .union(InitFlags::FUSE_DIRECT_IO_ALLOW_MMAP)
+    .union(InitFlags::FUSE_HAS_SYNCFS)
     .union(InitFlags::FUSE_EXPLICIT_INVAL_DATA);
 
 /// The additional capabilities for ACLs. Both are needed: if the kernel applied the umask, a directory's default ACL
@@ -53,16 +54,13 @@ const WANTED: InitFlags = InitFlags::FUSE_ASYNC_READ
 const WANTED_FOR_ACLS: InitFlags = InitFlags::FUSE_POSIX_ACL.union(InitFlags::FUSE_DONT_MASK);
 
 pub(super) struct FuserTransport<S> {
-    service: Arc<S>,
-    driver: OperationDriver,
-    options: TransportOptions,
+    pub(super) service: Arc<S>,
+    pub(super) driver: OperationDriver,
+    pub(super) options: TransportOptions,
+    pub(super) on_destroy: Arc<DestroyHook>,
 }
 
 impl<S: Service> FuserTransport<S> {
-    pub(super) fn new(service: Arc<S>, driver: OperationDriver, options: TransportOptions) -> Self {
-        Self { service, driver, options }
-    }
-
     /// Starts the operation that `start` builds from the service.
     fn drive<F: Future<Output = ()> + Send + 'static>(&self, start: impl FnOnce(Arc<S>) -> F) {
         self.driver.drive(start(Arc::clone(&self.service)));
@@ -86,6 +84,10 @@ impl<S: Service> Filesystem for FuserTransport<S> {
         }
         tracing::debug!(abi = ?config.kernel_abi(), missing = ?(wanted - offered), "connected to the kernel");
         Ok(())
+    }
+
+    fn destroy(&self) {
+        self.on_destroy.hold_reply();
     }
 
     fn lookup(&self, _request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
@@ -223,7 +225,7 @@ impl<S: Service> Filesystem for FuserTransport<S> {
         _owner: Option<Owner>,
         reply: ReplyEmpty,
     ) {
-        let mode = match linux::rename_mode(flags.bits()) {
+        let mode = match linux::rename_mode(flags.bits() & !linux::RENAME_WHITEOUT) {
             Ok(mode) => mode,
             Err(errno) => return reply.error(errno.into()),
         };
@@ -233,7 +235,12 @@ impl<S: Service> Filesystem for FuserTransport<S> {
         self.drive(|service| async move {
             let source = (parent.into(), &*name);
             let target = (new_parent.into(), &*new_name);
-            send_empty(reply, service.rename(source, target, mode, caller).await);
+            let renamed = if flags.contains(RenameFlags::RENAME_WHITEOUT) {
+                service.rename_with_whiteout(source, target, mode, caller).await
+            } else {
+                service.rename(source, target, mode, caller).await
+            };
+            send_empty(reply, renamed);
         });
     }
 
@@ -275,17 +282,28 @@ impl<S: Service> Filesystem for FuserTransport<S> {
         let exclusive = linux::is_exclusive(flags.0.cast_unsigned());
         let flags = linux::open_flags(flags.0.cast_unsigned());
         self.drive(|service| async move {
-            match service.create(parent.into(), &name, mode, exclusive, flags, caller).await {
-                Ok((entry, opened)) => reply.created(
-                    &entry.valid,
-                    &convert::file_attr(&entry.attr, entry.node.0),
-                    Generation(entry.attr.generation),
-                    NO_HANDLE,
-                    open_flags(opened),
-                ),
-                Err(errno) => reply.error(errno.into()),
-            }
+            send_created(reply, service.create(parent.into(), &name, mode, exclusive, flags, caller).await);
         });
+    }
+
+    fn tmpfile(
+        &self,
+        request: &Request,
+        parent: INodeNo,
+        permissions: Mode,
+        umask: Mode,
+        flags: OpenFlags,
+        _drop_privileges: bool,
+        _owner: Owner,
+        _labels: &[SecurityContext<'_>],
+        reply: ReplyCreate,
+    ) {
+        let mode = convert::mode(FileType::RegularFile, permissions);
+        let caller = convert::creator(request, umask);
+        let flags = linux::open_flags(flags.0.cast_unsigned());
+        self.drive(
+            |service| async move { send_created(reply, service.tmpfile(parent.into(), mode, flags, caller).await) },
+        );
     }
 
     fn read(
@@ -385,6 +403,13 @@ impl<S: Service> Filesystem for FuserTransport<S> {
 
     fn fsyncdir(&self, _request: &Request, ino: INodeNo, _handle: FileHandle, _data_only: bool, reply: ReplyEmpty) {
         self.drive(|service| async move { send_empty(reply, service.fsync(ino.into()).await) });
+    }
+
+    fn syncfs(&self, _request: &Request, _ino: INodeNo, reply: ReplyEmpty) {
+        if features::is_withheld(features::MINOR_SYNCFS) {
+            return reply.error(Errno::NOSYS.into());
+        }
+        self.drive(|service| async move { send_empty(reply, service.syncfs().await) });
     }
 
     fn statfs(&self, _request: &Request, ino: INodeNo, reply: ReplyStatfs) {
@@ -511,8 +536,8 @@ impl<S: Service> Filesystem for FuserTransport<S> {
         });
     }
 
-    // After the first ENOSYS the kernel handles POLL itself. It sends no ACCESS, lock or BMAP request to such a mount,
-    // and fuser's defaults refuse those too.
+    // After the first ENOSYS the kernel handles POLL itself. It sends no ACCESS or lock request to such a mount, and
+    // fuser's defaults refuse those and BMAP.
 
     fn poll(
         &self,

@@ -73,8 +73,8 @@ fn a_synchronous_mount_keeps_acknowledged_changes_after_a_kill() {
             ("dirsync", "./d 755\n./d/g 644\n./h 644\n"),
             ("sync", "./d 755\n./d/g 600\n./h 600\ntwo\nb"),
         ] {
-            // The fuser transport commits each change, and the periodic writeback of a served anchor may commit them.
-            if option == "async" && (transport.contains("fuser") || need::linux() < (6, 18)) {
+            // The periodic writeback of a served anchor may commit the changes.
+            if option == "async" && need::linux() < (6, 18) {
                 continue;
             }
             let scratch = Scratch::new("sync");

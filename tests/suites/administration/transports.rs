@@ -2,7 +2,8 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // A failed check panics.
 
 use std::fs::{self, File};
-use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
+use std::os::fd::AsRawFd;
+use std::os::unix::fs::{FileExt, FileTypeExt, MetadataExt, OpenOptionsExt};
 use std::path::Path;
 use std::time::Duration;
 
@@ -13,7 +14,7 @@ use lunfs_tests::scratch::Scratch;
 use lunfs_tests::volume::{Kind, LoopDevice, Volume, kind};
 use lunfs_tests::watchdog::Watchdog;
 use lunfs_tests::{data, need, tree};
-use rustix::fs::{AtFlags, CWD, Timespec, Timestamps};
+use rustix::fs::{AtFlags, CWD, Mode, OFlags, RenameFlags, Timespec, Timestamps};
 
 const WAIT_MAX: Duration = Duration::from_secs(60);
 
@@ -123,15 +124,41 @@ fn long_listings(dir: &Path) {
 }
 
 #[test]
-fn only_the_native_transport_mounts_a_device_as_fuseblk() {
+fn a_tmpfile_and_a_whiteout_survive_a_kill_after_syncfs_over_both_transports() {
+    need::linux_at_least((6, 1), "O_TMPFILE on FUSE");
+    let Some((_watchdog, scratch)) = needs("tmpfile") else { return };
+    let dir = scratch.path("mnt");
+    let (old, new) = (dir.join("old"), dir.join("new"));
+    for transport in TRANSPORTS {
+        let volume = volume(&scratch, transport);
+        let mount = Mount::foreground(&volume, &dir, &format!("single,commit=3600,transport={transport}"));
+        let flags = OFlags::TMPFILE | OFlags::RDWR | OFlags::CLOEXEC;
+        let file = File::from(rustix::fs::open(&dir, flags, Mode::RUSR).unwrap());
+        file.write_all_at(b"content", 0).unwrap();
+        let unnamed = format!("/proc/self/fd/{}", file.as_raw_fd());
+        rustix::fs::linkat(CWD, unnamed, CWD, &old, AtFlags::SYMLINK_FOLLOW).unwrap();
+        drop(file);
+        rustix::fs::renameat_with(CWD, &old, CWD, &new, RenameFlags::WHITEOUT).unwrap();
+        rustix::fs::syncfs(File::open(&dir).unwrap()).unwrap();
+        mount.kill();
+        let mount = Mount::new(&volume, &dir, "single");
+        assert_eq!(fs::read(&new).unwrap(), b"content", "{transport}");
+        assert!(fs::metadata(&old).unwrap().file_type().is_char_device(), "{transport}");
+        mount.umount();
+        volume.assert_consistent();
+    }
+}
+
+#[test]
+fn both_transports_mount_a_device_as_fuseblk() {
     let Some((_watchdog, scratch)) = needs("device") else { return };
     let image = volume(&scratch, "volume.img");
     let device = LoopDevice::attach(image.image(), &[]);
     let (volume, dir) = (Volume::existing(device.path().to_owned()), scratch.path("mnt"));
-    for (transport, wanted) in [("native", "fuseblk.lunfs"), ("fuser", "fuse.lunfs"), ("native", "fuseblk.lunfs")] {
+    for transport in ["native", "fuser", "native"] {
         let options = format!("single,transport={transport}");
         let mount = Mount::new(&volume, &dir, &options);
-        assert_eq!(fstype(&dir), wanted);
+        assert_eq!(fstype(&dir), "fuseblk.lunfs");
         write_read_and_remove(&dir, transport);
         // A second mount is refused: the kernel would reuse the superblock of the first.
         let second = mount_lunfs(volume.image(), &scratch.path("mnt"), &options);

@@ -163,7 +163,7 @@ fn readdir_sees_files_created_before_it_began() {
     for options in ["single", "single,transport=fuser", "node=one"] {
         let mount = Mount::new(&volume, &scratch.path("mnt"), options);
         let dir = mount.path("dir");
-        // Only once, because the fuser transport commits each change.
+        // The later mounts reuse the directory.
         if std::fs::create_dir(&dir).is_ok() {
             (0..10_000).for_each(|number| drop(File::create(dir.join(name(number))).unwrap()));
         }

@@ -4,7 +4,7 @@
 
 use std::fs::{self, File};
 use std::io::Write;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use lunfs_tests::command::{bash, run, until};
@@ -175,16 +175,14 @@ fn the_shutdown_ioctl_withdraws_and_keeps_earlier_changes() {
 fn umount_reports_a_failed_daemon_although_another_mount_has_taken_its_device_number() {
     const SCRIPT: &str = include_str!("endings/reused_number.sh");
     need::root_and_fuse();
-    need::tools(&["mount", "mountpoint", "pgrep", "python3", "strace", "umount"]);
+    need::tools(&["mount", "mountpoint", "pgrep", "python3", "strace", "umount", "unshare"]);
     let _watchdog = Watchdog::minutes("a reused device number", 5);
     let scratch = Scratch::new("reused");
     let volume = Volume::make(scratch.path("volume.img"), "64M", &["-j", "1", "-J", "8M"]);
-    // This transport has no `fuseblk`, so its mount has an anonymous device number on every kernel.
-    let mount = Mount::foreground(&volume, &scratch.path("mnt"), "single,transport=fuser");
-    run("python3", ["-c".as_ref(), SHUT_DOWN.as_ref(), mount.dir().as_os_str()]).ok();
-    let outcome = bash(SCRIPT, [binary_named("umount.lunfs"), mount.dir().to_owned(), scratch.path("others")]);
-    assert!(outcome.status_is(&[32]).stderr.contains("shut down by an administrator"));
-    assert_ne!(mount.wait_for_end().0, Some(0));
+    let mut arguments = ["--mount", "bash", "-c", SCRIPT, "bash", SHUT_DOWN].map(PathBuf::from).to_vec();
+    arguments.extend(["mount.lunfs", "umount.lunfs"].map(binary_named));
+    arguments.extend([volume.image().to_owned(), scratch.path("mnt"), scratch.path("others")]);
+    assert!(run("unshare", arguments).status_is(&[32]).stderr.contains("shut down by an administrator"));
 }
 
 #[test]

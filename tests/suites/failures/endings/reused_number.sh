@@ -1,7 +1,13 @@
 # shellcheck shell=bash
-# Usage: reused_number.sh UMOUNT_HELPER MOUNTPOINT DIRECTORY_FOR_OTHER_MOUNTS
+# Usage: reused_number.sh SHUTDOWN_IN_PYTHON MOUNT_HELPER UMOUNT_HELPER IMAGE MOUNTPOINT DIRECTORY_FOR_OTHER_MOUNTS
+# It needs a mount namespace of its own.
 
-set -eu; helper=$1 dir=$2 others=$3
+set -eu; shut_down=$1 mounter=$2 helper=$3 image=$4 dir=$5 others=$6
+# Without a loop device, the mount has the type `fuse`, and so an anonymous device number.
+[ ! -e /dev/loop-control ] || mount --bind /dev/null /dev/loop-control
+mkdir -p "$dir"; "$mounter" "$image" "$dir" -o single,foreground > /dev/null 2>&1 & daemon=$!
+until mountpoint -q "$dir"; do kill -0 $daemon; sleep 0.01; done
+python3 -c "$shut_down" "$dir"
 number=$(mountpoint -d "$dir" | cut -d: -f2); connection=/sys/fs/fuse/connections/$number
 strace -f -o "$others.trace" -e trace=umount2 -e inject=umount2:signal=STOP "$helper" "$dir" & tracer=$!
 until grep -qs 'stopped by SIGSTOP' "$others.trace"; do sleep 0.01; done
@@ -15,4 +21,5 @@ done
 kill -CONT "$(pgrep -P $tracer)"
 status=0; wait $tracer || status=$?
 cut -d' ' -f2 /proc/self/mounts | { grep "^$others/" || true; } | xargs -r umount -ic
+if wait $daemon; then echo "the daemon exited with status 0" >&2; exit 1; fi
 exit $status
