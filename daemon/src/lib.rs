@@ -10,6 +10,7 @@
 #[macro_use(mutant)]
 extern crate mutant;
 
+pub mod error;
 mod guardian;
 pub mod helpers;
 mod previous_release;

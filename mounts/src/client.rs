@@ -8,10 +8,10 @@ use control::activity::{Activity, Contention};
 use control::fence::{FenceReport, FenceTest};
 use control::{Client, Command, ExtendedCommand, Locks, Nodes, Volume};
 pub use node::error::ControlError;
-use node::error::MountError;
 use rustix::io::Errno;
 use serde_json::Value;
 
+use crate::error::LookupError;
 use crate::mountinfo::FsId;
 use crate::registry::{Registered, State, awaits_daemon};
 use crate::{spec, target};
@@ -30,7 +30,7 @@ impl ResolvedSpec {
     ///
     /// # Errors
     /// `spec` is a directory without a lunfs mount, or there is no such device.
-    pub fn find(spec: &Path) -> Result<Self, MountError> {
+    pub fn find(spec: &Path) -> Result<Self, LookupError> {
         // With a trailing slash, resolving a mount point would wait for its daemon.
         let spec = spec.components().as_path();
         let (registered, device) = match target::find_mount(spec) {
@@ -87,10 +87,10 @@ impl Daemon {
                 let message = "the mount waits for a new daemon; try again, or see 'lunfs status'".to_owned();
                 Err(ControlError::Refused { errno: Errno::AGAIN.raw_os_error(), message })
             }
-            Ok(ResolvedSpec::Device(_)) | Err(MountError::NotMounted { .. }) => {
+            Ok(ResolvedSpec::Device(_)) | Err(LookupError::NotMounted { .. }) => {
                 Err(ControlError::NotMounted { spec: spec.to_owned() })
             }
-            Err(error) => Err(error.into()),
+            Err(error) => Err(ControlError::Lookup(error.into())),
         }
     }
 

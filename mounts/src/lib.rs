@@ -4,6 +4,7 @@
 pub mod client;
 pub mod connection;
 pub mod dead;
+pub mod error;
 pub mod event_program;
 pub mod faults;
 pub mod features;

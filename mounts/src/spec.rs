@@ -3,8 +3,9 @@
 use std::path::{Path, PathBuf};
 
 use block::probe::blkid;
+
+use crate::error::LookupError;
 pub use node::admin::probe;
-use node::error::MountError;
 
 /// For each tag: its prefix, the directory of udev's links, and its name in blkid.
 const TAGS: [(&str, &str, &str); 4] = [
@@ -18,10 +19,10 @@ const TAGS: [(&str, &str, &str); 4] = [
 ///
 /// # Errors
 /// When there is no such device.
-pub fn resolve(spec: &Path) -> Result<PathBuf, MountError> {
+pub fn resolve(spec: &Path) -> Result<PathBuf, LookupError> {
     // The generator names a disk in that way, before any mount has made the link.
     let spec = &spec.strip_prefix(crate::fstab::DEVICES).map_or(spec.to_owned(), |name| Path::new("/dev").join(name));
-    let missing = || MountError::NoSuchVolume { spec: spec.display().to_string() };
+    let missing = || LookupError::NoSuchVolume { spec: spec.display().to_string() };
     match spec.to_str().and_then(parse_tag) {
         Some((name, value, link)) => {
             std::fs::canonicalize(link).ok().or_else(|| ask_blkid(name, value)).ok_or_else(missing)

@@ -6,11 +6,11 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use control::ExtendedCommand;
-use node::error::MountError;
 use node::linux::progress;
 use rustix::io::Errno;
 
 use crate::client::{ControlError, Daemon};
+use crate::error::LookupError;
 use crate::mountinfo::{self, FsId, Mount};
 use crate::registry::{Record, Registered, StandbyMarker, State, awaits_daemon};
 use crate::{connection, restart, spec, target};
@@ -23,7 +23,7 @@ const HANDOVER_MAX: Duration = Duration::from_secs(5);
 pub enum SyncError {
     /// The volume cannot be looked up.
     #[error(transparent)]
-    Lookup(#[from] MountError),
+    Lookup(#[from] LookupError),
     /// No such mount exists on this host.
     #[error("no lunfs volume is mounted there; give the mount point or the device of a mounted volume")]
     NotMounted,
@@ -49,7 +49,7 @@ pub enum SyncError {
 /// # Errors
 /// The first failure. The other mounts have been synced nevertheless.
 pub fn sync(spec: &Path) -> Result<(), SyncError> {
-    let all = mountinfo::read().map_err(MountError::system("reading /proc/self/mountinfo"))?;
+    let all = mountinfo::read().map_err(LookupError::MountTable)?;
     let path = target::resolve(spec).unwrap_or_else(|_| spec.to_owned());
     let mut mounts: Vec<&Mount> = match mountinfo::at(&all, &path) {
         Some(mount) => vec![mount],

@@ -3,18 +3,18 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use node::error::MountError;
 use rustix::io::Errno;
 
 use super::mountinfo::{self, Mount};
+use crate::error::LookupError;
 
 /// The absolute path of a mount point without symbolic links. This also works if the daemon of a mount there is dead,
 /// so that every request to that filesystem fails.
 ///
 /// # Errors
 /// The path does not exist or cannot be resolved.
-pub fn resolve(target: &Path) -> Result<PathBuf, MountError> {
-    let failed = |source| MountError::TargetLookup { path: target.to_owned(), source };
+pub fn resolve(target: &Path) -> Result<PathBuf, LookupError> {
+    let failed = |source| LookupError::TargetLookup { path: target.to_owned(), source };
     match std::fs::canonicalize(target) {
         Ok(path) => Ok(path),
         Err(error) if is_dead(&error) => {
@@ -25,7 +25,7 @@ pub fn resolve(target: &Path) -> Result<PathBuf, MountError> {
             }
         }
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
-            Err(MountError::Target { path: target.to_owned(), problem: "does not exist; create it with mkdir -p" })
+            Err(LookupError::Target { path: target.to_owned(), problem: "does not exist; create it with mkdir -p" })
         }
         Err(error) => Err(failed(error)),
     }
@@ -35,10 +35,10 @@ pub fn resolve(target: &Path) -> Result<PathBuf, MountError> {
 ///
 /// # Errors
 /// When it is not a directory, or its filesystem does not answer.
-pub fn check(target: &Path) -> Result<(), MountError> {
+pub fn check(target: &Path) -> Result<(), LookupError> {
     let path = || target.to_owned();
-    let metadata = std::fs::metadata(target).map_err(|source| MountError::TargetLookup { path: path(), source })?;
-    if metadata.is_dir() { Ok(()) } else { Err(MountError::Target { path: path(), problem: "is not a directory" }) }
+    let metadata = std::fs::metadata(target).map_err(|source| LookupError::TargetLookup { path: path(), source })?;
+    if metadata.is_dir() { Ok(()) } else { Err(LookupError::Target { path: path(), problem: "is not a directory" }) }
 }
 
 /// Whether an error says that the daemon behind a path is gone.
@@ -52,10 +52,10 @@ pub fn is_dead(error: &io::Error) -> bool {
 ///
 /// # Errors
 /// `NotMounted`, or /proc is not mounted.
-pub fn find_mount(spec: &Path) -> Result<Mount, MountError> {
-    let mounts = mountinfo::read().map_err(MountError::system("reading /proc/self/mountinfo"))?;
+pub fn find_mount(spec: &Path) -> Result<Mount, LookupError> {
+    let mounts = mountinfo::read().map_err(LookupError::MountTable)?;
     let path: PathBuf = resolve(spec).unwrap_or_else(|_| spec.to_owned());
     let of_device = || mounts.iter().rev().find(|mount| mount.is_ours() && mount.source == path);
     let found = mountinfo::at(&mounts, &path).filter(|mount| mount.is_ours()).or_else(of_device);
-    found.cloned().ok_or(MountError::NotMounted { path })
+    found.cloned().ok_or(LookupError::NotMounted { path })
 }

@@ -1,4 +1,4 @@
-//! The errors of mounting, unmounting and control requests. Each message says what is wrong and what to do.
+//! The errors of a node. Each message says what is wrong and what to do.
 
 use std::io;
 use std::path::PathBuf;
@@ -9,95 +9,9 @@ use fs_core::error::FsError;
 pub use fs_core::error::one_line;
 use rustix::io::Errno;
 
-/// Exit statuses of mount(8) and its helpers.
-pub mod status {
-    /// Success.
-    pub const OK: u8 = 0;
-    /// Incorrect invocation, or no permission.
-    pub const USAGE: u8 = 1;
-    /// A system error, such as a missing resource.
-    pub const SYSTEM: u8 = 2;
-    /// The user interrupted it.
-    pub const INTERRUPTED: u8 = 8;
-    /// The mount or the unmount failed.
-    pub const FAILED: u8 = 32;
-}
-
-/// Why a mount or an unmount failed.
+/// Why a node cannot open, join, mount or close a volume.
 #[derive(Debug, thiserror::Error)]
 pub enum MountError {
-    /// The command line is invalid.
-    #[error("{0}")]
-    Usage(String),
-    /// Mounting needs root.
-    #[error("permission denied: this command requires root (try sudo)")]
-    NotRoot,
-    /// The volume is frozen.
-    #[error("{}: the volume is frozen; thaw it first ({})", path.display(), by.as_ref().map_or_else(
-        || format!("lunfs thaw {}", path.display()),
-        |node| format!("run lunfs thaw on node {node}, which froze it")))]
-    Frozen {
-        /// The mount point.
-        path: PathBuf,
-        /// The node that has frozen the volume, if that is a peer.
-        by: Option<String>,
-    },
-    /// The kernel refused a remount.
-    #[error("{}: the kernel refused the remount{}", target.display(),
-        if source.raw_os_error() == Some(16) { " because files are open for writing (see lsof)" } else { "" })]
-    Remount {
-        /// The mount point.
-        target: PathBuf,
-        /// The error from the operating system.
-        #[source]
-        source: io::Error,
-    },
-    /// The daemon refused a remount.
-    #[error("{}: remount failed", target.display())]
-    RemountRefused {
-        /// The mount point.
-        target: PathBuf,
-        /// The daemon's error.
-        #[source]
-        source: Box<ControlError>,
-    },
-    /// A remount tried to change an option that is fixed at mount time.
-    #[error("{}: option '{asked}' cannot be changed by a remount{}; omit it, or unmount and mount again",
-        target.display(), there.as_ref().map_or_else(String::new, |there| format!(" (currently {there})")))]
-    Settled {
-        /// The mount point.
-        target: PathBuf,
-        /// The requested option.
-        asked: String,
-        /// The option's current setting, if it has one.
-        there: Option<String>,
-    },
-    /// A volume that was first mounted read-only cannot be remounted read-write.
-    #[error("{}: cannot remount read-write: it was first mounted read-only; run umount, then mount it with rw",
-        target.display())]
-    ReadOnlyFromTheStart {
-        /// The mount point.
-        target: PathBuf,
-    },
-    /// A dynamically allocated image cannot be shared: nodes would allocate the same file offset to different blocks.
-    #[error(
-        "{}: a dynamically allocated VHDX image cannot be shared; mount it with '-o single', or convert it to a \
-         fully allocated image: qemu-img convert -O vhdx -o subformat=fixed,block_state_zero=off OLD NEW",
-        device.display()
-    )]
-    Grows {
-        /// The image.
-        device: PathBuf,
-    },
-    /// The device holds another volume than before, so an automatic remount would replace one volume with another.
-    #[error("{} no longer holds the volume that was mounted on {}; unmount it and mount the volume by its new device name",
-        device.display(), target.display())]
-    AnotherVolume {
-        /// The device.
-        device: PathBuf,
-        /// The mount point.
-        target: PathBuf,
-    },
     /// The cluster area is unreadable, or has a version that this release does not know. Other nodes may be using it.
     #[error("cannot determine whether other nodes have the volume mounted: {0}")]
     UnknownArea(#[source] cluster::area::AreaError),
@@ -162,67 +76,6 @@ pub enum MountError {
         /// Their names and addresses.
         nodes: String,
     },
-    /// `/dev/fuse` cannot be opened.
-    #[error("cannot open /dev/fuse; load the module (modprobe fuse), or give this container access to the device")]
-    NoFuse(#[source] io::Error),
-    /// No volume matches a `UUID=` or `LABEL=` specification.
-    #[error("{spec}: no such volume (lsblk -f lists labels and UUIDs)")]
-    NoSuchVolume {
-        /// The specification.
-        spec: String,
-    },
-    /// The mount point cannot be used.
-    #[error("mount point {}: {problem}", path.display())]
-    Target {
-        /// The mount point.
-        path: PathBuf,
-        /// What is wrong with it.
-        problem: &'static str,
-    },
-    /// The mount point cannot be accessed.
-    #[error("cannot access mount point {}", path.display())]
-    TargetLookup {
-        /// The mount point.
-        path: PathBuf,
-        /// The error from the operating system.
-        #[source]
-        source: io::Error,
-    },
-    /// The image exceeds a file size limit that this process cannot raise. A write beyond it would kill the process.
-    #[error("the file size limit of this process ({limit_bytes} bytes) is below the size of {}; raise it (ulimit -f \
-         unlimited)", image.display())]
-    FileSizeLimit {
-        /// The image file.
-        image: PathBuf,
-        /// The limit, in bytes.
-        limit_bytes: u64,
-    },
-    /// Another filesystem is mounted over the volume.
-    #[error("{}: another filesystem is mounted over it; unmount that first", path.display())]
-    Covered {
-        /// The mount point.
-        path: PathBuf,
-    },
-    /// A running daemon has the device open, and its mount is not visible to this process.
-    #[error("{} is in use by a mount that cannot be seen from here (process {pid}): it was lazily unmounted \
-         while busy, or is in another mount namespace; stop the processes that still use it", device.display())]
-    MountedUnseen {
-        /// The device.
-        device: PathBuf,
-        /// The daemon's process ID.
-        pid: u32,
-    },
-    /// A running daemon has the device mounted.
-    #[error("{} is already mounted on {} (process {pid}); unmount it there first",
-        device.display(), mounted_on.display())]
-    MountedAlready {
-        /// The device.
-        device: PathBuf,
-        /// The mount point.
-        mounted_on: PathBuf,
-        /// The daemon's process ID.
-        pid: u32,
-    },
     /// The device is in use.
     #[error(transparent)]
     Claim(#[from] ClaimError),
@@ -247,15 +100,6 @@ pub enum MountError {
         #[source]
         source: FsError,
     },
-    /// The kernel refused the mount.
-    #[error("the kernel refused the mount on {}", target.display())]
-    Refused {
-        /// The mount point.
-        target: PathBuf,
-        /// The error from the operating system.
-        #[source]
-        source: io::Error,
-    },
     /// An operating system call failed.
     #[error("{doing} failed")]
     System {
@@ -265,54 +109,9 @@ pub enum MountError {
         #[source]
         source: io::Error,
     },
-    /// The daemon exited before it reported a result.
-    #[error("the daemon exited before the volume was mounted ({0}); see its log (journalctl -t lunfs, or dmesg)")]
-    DaemonEnded(std::process::ExitStatus),
-    /// An error that the daemon reported to the process that started it, or one without a variant of its own.
-    #[error("{message}")]
-    Reported {
-        /// Its exit status.
-        status: u8,
-        /// Its message.
-        message: String,
-    },
     /// The user interrupted it.
     #[error("interrupted; nothing is mounted")]
     Interrupted,
-    /// There is nothing to unmount.
-    #[error("{}: not a mounted lunfs volume", path.display())]
-    NotMounted {
-        /// The path as it was given.
-        path: PathBuf,
-    },
-    /// The mount is in use.
-    #[error("{}: target is busy (lsof or fuser -m lists the processes that use it)", path.display())]
-    Busy {
-        /// The mount point.
-        path: PathBuf,
-    },
-    /// The kernel refused to unmount.
-    #[error("{}: unmount failed", path.display())]
-    Unmount {
-        /// The mount point.
-        path: PathBuf,
-        /// The error from the operating system.
-        #[source]
-        source: io::Error,
-    },
-    /// This node was evicted from the cluster.
-    #[error("{}: this node was evicted from the cluster; a new daemon rejoins it", device.display())]
-    Evicted {
-        /// The device.
-        device: PathBuf,
-    },
-    /// This node had a read-only mount without being a member, and other nodes have mounted the volume since.
-    #[error("{}: the mount was shut down: other nodes mounted the volume, and this node cannot join them because its \
-         device is read-only; unmount it, and mount it again after they have unmounted", device.display())]
-    Outdated {
-        /// The device.
-        device: PathBuf,
-    },
     /// The unmount could not write all changes.
     #[error("{}: unmounted, but some changes could not be written: {problem}", device.display())]
     NotClean {
@@ -321,6 +120,9 @@ pub enum MountError {
         /// What went wrong, and what to do.
         problem: String,
     },
+    /// A failure that no caller tells from others.
+    #[error("{0}")]
+    Failed(String),
 }
 
 /// Starts the node name under which `fsck.lunfs` joins the cluster.
@@ -334,51 +136,9 @@ fn used_by(nodes: &str, remedy: &str) -> String {
 }
 
 impl MountError {
-    /// The exit status of mount(8) and umount(8). Exhaustive on purpose: a new variant has to choose.
-    #[must_use]
-    pub const fn status(&self) -> u8 {
-        match self {
-            Self::Usage(_) | Self::NotRoot | Self::Settled { .. } | Self::Grows { .. } => status::USAGE,
-            Self::FileSizeLimit { .. } | Self::NoFuse(_) | Self::System { .. } | Self::DaemonEnded(_) => status::SYSTEM,
-            Self::Interrupted => status::INTERRUPTED,
-            Self::Reported { status, .. } => *status,
-            Self::NoSuchVolume { .. }
-            | Self::Target { .. }
-            | Self::AnotherVolume { .. }
-            | Self::UnknownArea(_)
-            | Self::TargetLookup { .. }
-            | Self::MountedAlready { .. }
-            | Self::MountedUnseen { .. }
-            | Self::Covered { .. }
-            | Self::Claim(_)
-            | Self::Open(_)
-            | Self::Area(_)
-            | Self::NodesMayLive { .. }
-            | Self::InUseElsewhere { .. }
-            | Self::UsedInSingleNodeMode { .. }
-            | Self::PrivateLayer { .. }
-            | Self::OtherVersion { .. }
-            | Self::NotAdmitted
-            | Self::OutOfReach { .. }
-            | Self::Volume { .. }
-            | Self::Foreign { .. }
-            | Self::Refused { .. }
-            | Self::Frozen { .. }
-            | Self::Remount { .. }
-            | Self::RemountRefused { .. }
-            | Self::ReadOnlyFromTheStart { .. }
-            | Self::NotMounted { .. }
-            | Self::Busy { .. }
-            | Self::Unmount { .. }
-            | Self::Evicted { .. }
-            | Self::Outdated { .. }
-            | Self::NotClean { .. } => status::FAILED,
-        }
-    }
-
-    /// A failed mount. New kinds of errors use this, because callers may match on all variants.
+    /// A failure with this message.
     pub const fn failed(message: String) -> Self {
-        Self::Reported { status: status::FAILED, message }
+        Self::Failed(message)
     }
 
     /// Returns a function for `map_err` that wraps the error of the named operation.
@@ -406,7 +166,7 @@ pub enum ControlError {
     },
     /// The lookup of the mount failed.
     #[error(transparent)]
-    Lookup(#[from] MountError),
+    Lookup(Box<dyn std::error::Error + Send + Sync>),
     /// The control socket is unreachable.
     #[error("cannot reach the daemon of {} through its control socket", device.display())]
     Unreachable {
@@ -452,6 +212,6 @@ mod tests {
         let source = io::Error::from_raw_os_error(2);
         let error = MountError::System { doing: "reading\nsomething", source };
         assert_eq!(one_line(&error), "reading something failed: No such file or directory (os error 2)");
-        assert_eq!(one_line(&MountError::NotRoot), MountError::NotRoot.to_string());
+        assert_eq!(one_line(&MountError::NotAdmitted), MountError::NotAdmitted.to_string());
     }
 }

@@ -4,12 +4,13 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::Args;
+use daemon::error::{DaemonError, status};
 use daemon::helpers::remount::remount;
 use daemon::server::{self, MountRequest, detach, guardian};
 use daemon::system::options::Options;
 use daemon::system::secret_option;
 use mounts::client::Daemon;
-use node::error::{MountError, one_line, status};
+use node::error::one_line;
 
 use super::monitor::companion;
 use super::{Command, Run};
@@ -189,7 +190,7 @@ impl Run for MountCommand {
             return Ok(server::run_as_daemon(&request).into());
         }
         if request.options.remount {
-            return Ok(remount(&request).map_or_else(|error| failed(&error), |()| ExitCode::SUCCESS));
+            return Ok(remount(&request).map_or_else(|error| report(&error, error.status()), |()| ExitCode::SUCCESS));
         }
         if is_mounted_by_link(&request) {
             eprintln!("{NAME}: the volume is already mounted on {}; its options are unchanged", self.dir.display());
@@ -234,7 +235,7 @@ fn is_mounted_by_link(request: &MountRequest) -> bool {
 }
 
 impl MountCommand {
-    fn request(&self) -> Result<MountRequest, MountError> {
+    fn request(&self) -> Result<MountRequest, DaemonError> {
         let mut lists: Vec<String> = self.o.iter().map(|list| secret_option::reveal(list)).collect();
         lists.extend(self.r.then(|| "ro".to_owned()));
         lists.extend(self.w.then(|| "rw".to_owned()));
@@ -253,7 +254,11 @@ fn warn_about_fencing(dir: &std::path::Path) {
 }
 
 /// Prints the error as one line, and returns the exit status that mount(8) passes on.
-fn failed(error: &MountError) -> ExitCode {
+fn failed(error: &DaemonError) -> ExitCode {
+    report(error, error.status())
+}
+
+fn report(error: &dyn std::error::Error, status: u8) -> ExitCode {
     eprintln!("{NAME}: {}", printable(&one_line(error)));
-    error.status().into()
+    status.into()
 }

@@ -4,8 +4,9 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::Args;
+use daemon::error::status;
 use daemon::helpers::umount::{UmountOptions, Unmounted, umount};
-use node::error::{one_line, status};
+use node::error::one_line;
 
 use super::{Command, Run};
 

@@ -4,11 +4,12 @@ use control::Command;
 use fuse::syscall;
 use mounts::client::{ControlError, Daemon};
 use mounts::target;
-use node::error::MountError;
 use rustix::fs::StatVfsMountFlags;
 use rustix::io::Errno;
 use rustix::mount::MountFlags;
 
+use super::error::HelperError;
+use crate::error::DaemonError;
 use crate::server::MountRequest;
 use crate::system::settings::{self, Settings};
 
@@ -17,16 +18,16 @@ use crate::system::settings::{self, Settings};
 ///
 /// # Errors
 /// No lunfs volume is mounted there, files are open for writing, or the daemon or the kernel refuses the change.
-pub fn remount(request: &MountRequest) -> Result<(), MountError> {
+pub fn remount(request: &MountRequest) -> Result<(), HelperError> {
     if !rustix::process::geteuid().is_root() {
-        return Err(MountError::NotRoot);
+        return Err(DaemonError::NotRoot.into());
     }
     let mount = target::find_mount(&request.target)?;
     let daemon = Daemon::of(&mount.point).map_err(|error| refused(request, error))?;
     let volume = daemon.volume().map_err(|error| refused(request, error))?;
     // The kernel would write back its dirty data, and block until the thaw.
     if volume.frozen {
-        return Err(MountError::Frozen { path: mount.point, by: volume.frozen_by });
+        return Err(HelperError::Frozen { path: mount.point, by: volume.frozen_by });
     }
     refuse_changes(request, &volume.settings)?;
     let was_read_only =
@@ -36,14 +37,14 @@ pub fn remount(request: &MountRequest) -> Result<(), MountError> {
     let set_daemon_read_only = |read_only| {
         daemon.call(Command::ReadOnly { read_only }).map_err(|error| match error {
             ControlError::Refused { errno, .. } if errno == Errno::ROFS.raw_os_error() => {
-                MountError::ReadOnlyFromTheStart { target: request.target.clone() }
+                HelperError::ReadOnlyFromTheStart { target: request.target.clone() }
             }
             error => refused(request, error),
         })
     };
     let set_kernel_flags = |flags: MountFlags| {
         syscall::remount(&mount.point, flags)
-            .map_err(|source| MountError::Remount { target: request.target.clone(), source })
+            .map_err(|source| HelperError::Remount { target: request.target.clone(), source })
     };
     // The kernel must refuse changes before the daemon does, so that no request in flight fails.
     if read_only {
@@ -65,16 +66,16 @@ pub fn remount(request: &MountRequest) -> Result<(), MountError> {
 
 /// Fails if the request changes a setting that is fixed at mount time. It may repeat one, as mount(8) does with the
 /// options from fstab.
-fn refuse_changes(request: &MountRequest, current: &Settings) -> Result<(), MountError> {
+fn refuse_changes(request: &MountRequest, current: &Settings) -> Result<(), HelperError> {
     if current.is_empty() {
         return Ok(());
     }
     match settings::first_change(&request.options, current) {
-        Some((asked, there)) => Err(MountError::Settled { target: request.target.clone(), asked, there }),
+        Some((asked, there)) => Err(HelperError::Settled { target: request.target.clone(), asked, there }),
         None => Ok(()),
     }
 }
 
-fn refused(request: &MountRequest, error: ControlError) -> MountError {
-    MountError::RemountRefused { target: request.target.clone(), source: Box::new(error) }
+fn refused(request: &MountRequest, error: ControlError) -> HelperError {
+    HelperError::RemountRefused { target: request.target.clone(), source: Box::new(error) }
 }

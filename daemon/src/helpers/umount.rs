@@ -14,6 +14,8 @@ use rustix::io::Errno;
 use rustix::mount::UnmountFlags;
 
 use super::drain;
+use super::error::HelperError;
+use crate::error::DaemonError;
 
 /// How long an unmount without a daemon waits for the guardian to release the device, and how often it checks.
 const GUARDIAN_EXIT_MAX: Duration = Duration::from_secs(1);
@@ -46,13 +48,13 @@ pub enum Unmounted {
 ///
 /// # Errors
 /// No lunfs volume is mounted there, the mount is busy, or the daemon could not write everything.
-pub fn umount(path: &Path, options: UmountOptions) -> Result<Unmounted, MountError> {
+pub fn umount(path: &Path, options: UmountOptions) -> Result<Unmounted, HelperError> {
     if !rustix::process::geteuid().is_root() {
-        return Err(MountError::NotRoot);
+        return Err(DaemonError::NotRoot.into());
     }
     let mount = target::find_mount(path)?;
     if mountinfo::is_covered(&mount) {
-        return Err(MountError::Covered { path: mount.point });
+        return Err(HelperError::Covered { path: mount.point });
     }
     let frozen = (!options.lazy && !options.force)
         .then(|| Daemon::of(&mount.point).and_then(|daemon| daemon.volume()).ok())
@@ -61,7 +63,7 @@ pub fn umount(path: &Path, options: UmountOptions) -> Result<Unmounted, MountErr
         .map(|volume| volume.frozen_by);
     // Unmounting would end a freeze that this node holds. A peer's freeze continues without this node.
     if frozen == Some(None) {
-        return Err(MountError::Frozen { path: mount.point, by: None });
+        return Err(HelperError::Frozen { path: mount.point, by: None });
     }
     // Read before the unmount, after which the daemon and its record may be gone.
     let daemon = Registered::of(mount.fs);
@@ -78,10 +80,10 @@ pub fn umount(path: &Path, options: UmountOptions) -> Result<Unmounted, MountErr
         }
         match source.raw_os_error().map(Errno::from_raw_os_error) {
             // Programs that wait for the thaw keep the mount busy.
-            Some(Errno::BUSY) if let Some(by) = frozen => MountError::Frozen { path: mount.point.clone(), by },
-            Some(Errno::BUSY) => MountError::Busy { path: mount.point.clone() },
-            Some(Errno::PERM | Errno::ACCESS) => MountError::NotRoot,
-            _ => MountError::Unmount { path: mount.point.clone(), source },
+            Some(Errno::BUSY) if let Some(by) = frozen => HelperError::Frozen { path: mount.point.clone(), by },
+            Some(Errno::BUSY) => HelperError::Busy { path: mount.point.clone() },
+            Some(Errno::PERM | Errno::ACCESS) => DaemonError::NotRoot.into(),
+            _ => DaemonError::Unmount { path: mount.point.clone(), source }.into(),
         }
     })?;
     if options.lazy {
@@ -113,7 +115,7 @@ pub fn umount(path: &Path, options: UmountOptions) -> Result<Unmounted, MountErr
     }
     if has_lost {
         let problem = "the daemon had died or was evicted before it committed them".to_owned();
-        return Err(MountError::NotClean { device: mount.source, problem });
+        return Err(MountError::NotClean { device: mount.source, problem }.into());
     }
     Ok(Unmounted::Ended)
 }

@@ -32,6 +32,7 @@ use super::superblock;
 use super::takeover::reclaim::record_membership;
 use super::takeover::{Inheritance, InheritedConnection, MountDescription};
 use super::volume::MountedVolume;
+use crate::error::DaemonError;
 use crate::system::options::{Options, flags_of};
 
 /// The log lists at most this many lost files, and this many processes.
@@ -114,13 +115,13 @@ pub(super) fn attach(
     volume: &MountedVolume,
     fuse: OwnedFd,
     claim: &mut Claim,
-) -> Result<Attached, MountError> {
+) -> Result<Attached, DaemonError> {
     let paths = &plan.paths;
     let target = &plan.paths.target;
     let filesystem = &volume.fs;
     let mut options = plan.options.clone();
     // If the dead mount is gone, the operator has unmounted it.
-    let dead = || mounts::dead::dead_at(target).ok_or(MountError::Interrupted);
+    let dead = || mounts::dead::dead_at(target).ok_or(DaemonError::Node(MountError::Interrupted));
     let dead = matches!(plan.role, DaemonRole::Remount).then(dead).transpose()?;
     if let Some(dead) = &dead {
         // `mount -o remount` may have changed the flags since the first mount.
@@ -128,7 +129,7 @@ pub(super) fn attach(
     }
     let kind = superblock::create(&fuse, claim, filesystem, paths, &options)?;
     if let Some(dead) = &dead {
-        syscall::take_place(target).map_err(MountError::system("replacing the dead mount"))?;
+        syscall::take_place(target).map_err(DaemonError::system("replacing the dead mount"))?;
         Record::forget(dead.fs);
     }
     let opened = syscall::mounted_at(target).and_then(|mount| {
@@ -172,7 +173,7 @@ pub(super) fn attach(
     });
     opened.map_err(|source| {
         syscall::unmount(target, UnmountFlags::DETACH).ok();
-        MountError::System { doing: "connecting to the kernel", source }
+        DaemonError::Node(MountError::System { doing: "connecting to the kernel", source })
     })
 }
 

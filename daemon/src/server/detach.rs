@@ -20,7 +20,7 @@ use std::process::{Command, Stdio};
 use std::sync::Arc;
 
 use mounts::waiting::{WaitingMount, WaitingNote};
-use node::error::{MountError, status};
+use node::error::MountError;
 use node::linux::progress;
 use parking_lot::Mutex;
 use rustix::event::{PollFd, PollFlags, Timespec};
@@ -28,6 +28,8 @@ use support::proc;
 use tokio::io::AsyncReadExt;
 use tokio::net::unix::pipe;
 use tokio::signal::unix::{SignalKind, signal};
+
+use crate::error::{DaemonError, status};
 
 /// Longest report that is read, in bytes.
 const REPORT_MAX_BYTES: u64 = 64 << 10;
@@ -44,11 +46,11 @@ pub fn arguments_with(flag: &str) -> Vec<OsString> {
 ///
 /// # Errors
 /// The daemon reports an error, cannot be started, or exits without a report; or a signal interrupts the wait.
-pub fn start(arguments: &[OsString]) -> Result<(), MountError> {
+pub fn start(arguments: &[OsString]) -> Result<(), DaemonError> {
     let mut all = std::env::args_os();
     let name = all.next().unwrap_or_else(|| "lunfs".into());
-    let program = std::env::current_exe().map_err(MountError::system("locating the lunfs executable"))?;
-    let (report, sender) = io::pipe().map_err(MountError::system("creating a pipe"))?;
+    let program = std::env::current_exe().map_err(DaemonError::system("locating the lunfs executable"))?;
+    let (report, sender) = io::pipe().map_err(DaemonError::system("creating a pipe"))?;
     let mut daemon = Command::new(program)
         .arg0(name)
         .args(arguments)
@@ -56,27 +58,27 @@ pub fn start(arguments: &[OsString]) -> Result<(), MountError> {
         .stdin(Stdio::null())
         .stdout(Stdio::from(sender))
         .spawn()
-        .map_err(MountError::system("starting the daemon"))?;
+        .map_err(DaemonError::system("starting the daemon"))?;
 
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_io()
         .build()
-        .map_err(MountError::system("waiting for the daemon"))?;
+        .map_err(DaemonError::system("waiting for the daemon"))?;
     let text = runtime.block_on(read_report(report.into()))?;
     match parse_report(&text) {
         Some((status::OK, _)) => Ok(()),
-        Some((status, message)) => Err(MountError::Reported { status, message }),
+        Some((status, message)) => Err(DaemonError::Reported { status, message }),
         None => {
-            let exit_status = daemon.wait().map_err(MountError::system("waiting for the daemon"))?;
-            Err(MountError::DaemonEnded(exit_status))
+            let exit_status = daemon.wait().map_err(DaemonError::system("waiting for the daemon"))?;
+            Err(DaemonError::DaemonEnded(exit_status))
         }
     }
 }
 
 /// Reads until the daemon closes its end. SIGINT or SIGTERM ends the wait; the daemon then finds the pipe without a
 /// reader and abandons the mount.
-async fn read_report(report: std::os::fd::OwnedFd) -> Result<String, MountError> {
-    let failed = MountError::system;
+async fn read_report(report: std::os::fd::OwnedFd) -> Result<String, DaemonError> {
+    let failed = DaemonError::system;
     let mut interrupt = signal(SignalKind::interrupt()).map_err(failed("listening for signals"))?;
     let mut terminate = signal(SignalKind::terminate()).map_err(failed("listening for signals"))?;
     let mut report =
@@ -84,8 +86,8 @@ async fn read_report(report: std::os::fd::OwnedFd) -> Result<String, MountError>
     let mut text = String::new();
     tokio::select! {
         read = report.read_to_string(&mut text) => read.map(|_| text).map_err(failed("waiting for the daemon")),
-        _ = interrupt.recv() => Err(MountError::Interrupted),
-        _ = terminate.recv() => Err(MountError::Interrupted),
+        _ = interrupt.recv() => Err(DaemonError::Node(MountError::Interrupted)),
+        _ = terminate.recv() => Err(DaemonError::Node(MountError::Interrupted)),
     }
 }
 

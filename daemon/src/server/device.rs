@@ -11,28 +11,28 @@ use block::device::BlockDevice;
 use fs_core::format::superblock::{self, Superblock};
 use fs_core::fs::Replay;
 use mounts::{mountinfo, spec};
-use node::error::MountError;
 use node::linux::{copies, progress};
 use node::runtime::Durable;
 
 use super::plan::MountPaths;
 use super::registry::{Record, Registered, State};
+use crate::error::DaemonError;
 use crate::system::leftover;
 use crate::system::options::Options;
 
 impl MountPaths {
     /// Fails if a live daemon serves the device, unless both mounts are shared. Waits for a daemon that is exiting, and
     /// returns whether there was one.
-    pub(super) fn refuse_if_mounted(&self, options: &Options) -> Result<bool, MountError> {
+    pub(super) fn refuse_if_mounted(&self, options: &Options) -> Result<bool, DaemonError> {
         let mut waited = false;
         while let Some(mut daemon) = Registered::conflicting(&self.device, !options.single) {
-            let record = daemon.refresh().map_err(MountError::system("reading /run/lunfs"))?.clone();
+            let record = daemon.refresh().map_err(DaemonError::system("reading /run/lunfs"))?.clone();
             if record.state == State::Serving && !fuse::is_killed(record.pid) {
                 return Err(already_mounted_error(record));
             }
             let reason = format!("for the previous daemon of this device (PID {}) to finish unmounting", record.pid);
             let _reporting = progress::report(move || Some(reason.clone()));
-            daemon.wait().map_err(MountError::system("waiting for the previous daemon to exit"))?;
+            daemon.wait().map_err(DaemonError::system("waiting for the previous daemon to exit"))?;
             waited = true;
         }
         Ok(waited)
@@ -40,11 +40,11 @@ impl MountPaths {
 
     /// Fails if an image file is larger than `RLIMIT_FSIZE`. A write beyond that limit would kill the daemon with
     /// SIGXFSZ.
-    pub(super) fn check_file_size_limit(&self, size_bytes: u64) -> Result<(), MountError> {
+    pub(super) fn check_file_size_limit(&self, size_bytes: u64) -> Result<(), DaemonError> {
         let limit = rustix::process::getrlimit(rustix::process::Resource::Fsize).current;
         match limit.filter(|limit| *limit < size_bytes) {
             Some(limit_bytes) if self.device.is_file() => {
-                Err(MountError::FileSizeLimit { image: self.device.clone(), limit_bytes })
+                Err(DaemonError::FileSizeLimit { image: self.device.clone(), limit_bytes })
             }
             _ => Ok(()),
         }
@@ -52,14 +52,14 @@ impl MountPaths {
 
     /// Claims and opens the device. The claim comes first, because opening some kinds of image writes to them, and a
     /// successful claim proves that no live daemon conflicts.
-    pub(super) fn open(&self, options: &Options) -> Result<(Claim, Arc<dyn BlockDevice>), MountError> {
+    pub(super) fn open(&self, options: &Options) -> Result<(Claim, Arc<dyn BlockDevice>), DaemonError> {
         let open = |read_only| block::open(&self.device, block::OpenOptions { read_only, io_uring: options.io_uring });
         if !options.single {
             // Other nodes on this host may have the device open as well.
             let claim = claim_shared(&self.device)?;
             let device = open(false)?;
             return if device.grows() {
-                Err(MountError::Grows { device: self.device.clone() })
+                Err(DaemonError::Grows { device: self.device.clone() })
             } else {
                 Ok((claim, device))
             };
@@ -77,29 +77,29 @@ impl MountPaths {
         };
         match self.claim() {
             Ok(claim) => Ok((claim, open_claimed()?)),
-            Err(MountError::Claim(error @ ClaimError::InUse { .. })) => {
+            Err(DaemonError::Claim(error @ ClaimError::InUse { .. })) => {
                 if self.refuse_if_mounted(options)? {
                     self.open(options)
                 } else {
-                    Err(MountError::Claim(error))
+                    Err(DaemonError::Claim(error))
                 }
             }
             // The claim could not open the device for writing. Opening it again gives the more precise error.
-            Err(MountError::Claim(error)) => match open(false) {
+            Err(DaemonError::Claim(error)) => match open(false) {
                 Err(error) if options.fs.read_only && error.is_read_only_medium() => {
                     let claim = claim_shared(&self.device)?;
                     leftover::clear_device(&self.device)?;
                     Ok((claim, open(true)?))
                 }
-                Err(open_error) => Err(MountError::Open(open_error)),
-                Ok(_) => Err(MountError::Claim(error)),
+                Err(open_error) => Err(DaemonError::Open(open_error)),
+                Ok(_) => Err(DaemonError::Claim(error)),
             },
             Err(error) => Err(error),
         }
     }
 
     /// Claims the device for writing, and detaches its dead mounts.
-    fn claim(&self) -> Result<Claim, MountError> {
+    fn claim(&self) -> Result<Claim, DaemonError> {
         let mut claim = Claim::against_lunfs(&self.device)?;
         // The claim proves that the mounts of this device are dead. Their superblock would keep the device busy.
         leftover::clear_device(&self.device)?;
@@ -127,13 +127,13 @@ pub(super) fn claim_shared(device: &Path) -> Result<Claim, ClaimError> {
 
 /// The error for a device that is already mounted. It names the current mount point, because the mount may have been
 /// moved or detached.
-fn already_mounted_error(record: Record) -> MountError {
+fn already_mounted_error(record: Record) -> DaemonError {
     let mounts = mountinfo::read().unwrap_or_default();
     match mounts.iter().rev().find(|mount| mount.is_ours() && mount.source == record.device) {
         Some(mount) => {
-            MountError::MountedAlready { device: record.device, mounted_on: mount.point.clone(), pid: record.pid }
+            DaemonError::MountedAlready { device: record.device, mounted_on: mount.point.clone(), pid: record.pid }
         }
-        None => MountError::MountedUnseen { device: record.device, pid: record.pid },
+        None => DaemonError::MountedUnseen { device: record.device, pid: record.pid },
     }
 }
 
@@ -147,14 +147,14 @@ pub(super) fn device_of(
     spec: &Path,
     volume_uuid: Option<[u8; 16]>,
     durable: Option<Durable>,
-) -> Result<PathBuf, MountError> {
+) -> Result<PathBuf, DaemonError> {
     let given = spec::resolve(spec);
     // An image file is identified by its path alone.
     let Some(volume_uuid) = volume_uuid.filter(|_| !given.as_ref().is_ok_and(|device| device.is_file())) else {
-        return given;
+        return Ok(given?);
     };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let runtime = runtime.map_err(MountError::system("starting threads"))?;
+    let runtime = runtime.map_err(DaemonError::system("starting threads"))?;
     let linked = once_with(|| spec::resolve(Path::new(&format!("UUID={}", uuid::Uuid::from_bytes(volume_uuid)))).ok());
     let others = once_with(|| copies::with_uuid(volume_uuid, spec).unwrap_or_default());
     let mut outdated = None;
@@ -168,7 +168,7 @@ pub(super) fn device_of(
             outdated.get_or_insert(device);
         }
     }
-    outdated.map_or(given, Ok)
+    Ok(outdated.map_or(given, Ok)?)
 }
 
 fn volume_on(device: &Path) -> Option<[u8; 16]> {

@@ -17,7 +17,7 @@ use fuse_mount::coherence::{CacheMode, KernelCache};
 use futures_util::future::{FutureExt, OptionFuture};
 use mounts::connection;
 use mounts::mountinfo::FsId;
-use node::error::{MountError, one_line, status};
+use node::error::{MountError, one_line};
 use node::runtime::ClusterNode;
 use tokio::runtime::{Handle, Runtime};
 use tokio::signal::unix::{Signal, SignalKind, signal};
@@ -33,6 +33,7 @@ use super::serve::ActiveMount;
 use super::superblock::{self, DestroyReply};
 use super::volume::MountedVolume;
 use super::{MountRequest, memory, priority};
+use crate::error::{DaemonError, status};
 use crate::guardian::link::CacheNote;
 use crate::guardian::machine::{Backoff, Ending};
 use crate::guardian::successor;
@@ -42,7 +43,7 @@ use crate::system::utab;
 const INVALIDATION_MAX: Duration = Duration::from_secs(5);
 
 /// Mounts and serves until the end of the mount.
-pub(super) fn run(request: &MountRequest, role: DaemonRole<'_>, reporter: &mut Reporter) -> Result<(), MountError> {
+pub(super) fn run(request: &MountRequest, role: DaemonRole<'_>, reporter: &mut Reporter) -> Result<(), DaemonError> {
     memory::keep_large_buffers();
     memory::protect();
     if request.options.runs_services {
@@ -54,7 +55,7 @@ pub(super) fn run(request: &MountRequest, role: DaemonRole<'_>, reporter: &mut R
     if matches!(role, DaemonRole::First) {
         reporter.publish_waits(paths.device.clone(), paths.target.clone());
     }
-    let fuse = mounts::features::open_fuse().map_err(MountError::NoFuse)?;
+    let fuse = mounts::features::open_fuse().map_err(DaemonError::NoFuse)?;
     let (mut claim, device) = paths.open(&plan.options)?;
     if let DaemonRole::Successor(takeover) = role
         && let Some(exclusive) = takeover.claim.lock().take()
@@ -63,17 +64,17 @@ pub(super) fn run(request: &MountRequest, role: DaemonRole<'_>, reporter: &mut R
     }
     paths.check_file_size_limit(device.geometry().size_bytes)?;
     // The daemon must not keep its initial working directory busy.
-    std::env::set_current_dir("/").map_err(MountError::system("changing to the root directory"))?;
+    std::env::set_current_dir("/").map_err(DaemonError::system("changing to the root directory"))?;
 
     let runtime = node::admin::runtime()?;
-    let mut signals = Signals::listen(&runtime).map_err(MountError::system("listening for signals"))?;
+    let mut signals = Signals::listen(&runtime).map_err(DaemonError::system("listening for signals"))?;
     let cache_note =
-        Arc::new(CacheNote::create().map_err(MountError::system("setting up the record of cached inodes"))?);
+        Arc::new(CacheNote::create().map_err(DaemonError::system("setting up the record of cached inodes"))?);
     let volume = runtime.block_on(MountedVolume::mount(plan, device, Arc::clone(&cache_note), signals.next()))?;
     let events = volume.cluster().map(|nodes| EventTasks::start(&runtime, nodes, &paths.target, volume.fs.uuid()));
     let attached = if let DaemonRole::Successor(takeover) = role {
         drop(fuse);
-        take_over(plan, &runtime, &volume, takeover).map_err(MountError::system("taking over the mount"))
+        take_over(plan, &runtime, &volume, takeover).map_err(DaemonError::system("taking over the mount"))
     } else {
         if let Some(events) = events.as_ref() {
             runtime.block_on(events.roster.note_mount());
@@ -81,7 +82,7 @@ pub(super) fn run(request: &MountRequest, role: DaemonRole<'_>, reporter: &mut R
         if reporter.is_awaited() {
             attach(plan, &runtime, &volume, fuse, &mut claim)
         } else {
-            Err(MountError::Interrupted)
+            Err(DaemonError::Node(MountError::Interrupted))
         }
     };
     let mode = volume.mode;
@@ -126,8 +127,8 @@ pub(super) fn run(request: &MountRequest, role: DaemonRole<'_>, reporter: &mut R
             successor::remount(&plan.working_dir, Backoff::default(), None);
             Ok(())
         }
-        (Ending::Evicted, CacheMode::Unseen) => Err(MountError::Outdated { device: paths.device.clone() }),
-        (Ending::Evicted, _) => Err(MountError::Evicted { device: paths.device.clone() }),
+        (Ending::Evicted, CacheMode::Unseen) => Err(DaemonError::Outdated { device: paths.device.clone() }),
+        (Ending::Evicted, _) => Err(DaemonError::Evicted { device: paths.device.clone() }),
         _ => result,
     }
 }
@@ -141,7 +142,7 @@ struct DaemonDriver<'a> {
     /// `None` if the volume could not be attached.
     mount: Option<ActiveMount>,
     /// The first failure.
-    result: Result<(), MountError>,
+    result: Result<(), DaemonError>,
     ending: Ending,
 }
 
@@ -154,7 +155,7 @@ impl DaemonDriver<'_> {
         claim: ExclusiveOpen,
         signals: &mut Signals,
         reporter: &mut Reporter,
-    ) -> Result<DestroyReply, MountError> {
+    ) -> Result<DestroyReply, DaemonError> {
         let MountPlan { paths, options, role, .. } = self.plan;
         let events = self.events.as_ref();
         let mount = self.mount.insert(ActiveMount::start(self.plan, runtime, &self.volume, &attached, events, claim));
@@ -167,7 +168,7 @@ impl DaemonDriver<'_> {
             .name("lunfs-session".to_owned())
             .spawn(move || ended.send(session.run()))
             .inspect_err(|_| detach_now(fs))
-            .map_err(MountError::system("starting threads"))?;
+            .map_err(DaemonError::system("starting threads"))?;
         let refusal = mount.refusal.take();
         if refusal.is_none() && mount.registration.is_some() && !matches!(role, DaemonRole::Successor(_)) {
             let mut utab_options = options.ignored.clone();
@@ -180,7 +181,7 @@ impl DaemonDriver<'_> {
         }
         if let Some(refusal) = refusal {
             // The mount command gets this error once the volume is closed.
-            self.result = Err(refusal);
+            self.result = Err(refusal.into());
             runtime.spawn(unmount(fs, Arc::clone(&self.volume.frontend.cache), true));
         } else if !reporter.report(status::OK, "") {
             tracing::warn!("mount command was interrupted; unmounting");
@@ -212,7 +213,7 @@ impl DaemonDriver<'_> {
             runtime.block_on(commit_while_leased(&self.volume));
         }
         let ended = ended.unwrap_or_else(|_| Err(io::Error::other("the FUSE session thread panicked")));
-        Ok(DestroyReply::new(ended.map_err(MountError::system("serving the kernel's requests"))?, !options.single))
+        Ok(DestroyReply::new(ended.map_err(DaemonError::system("serving the kernel's requests"))?, !options.single))
     }
 
     fn is_transferred(&self) -> bool {
@@ -279,7 +280,7 @@ impl DaemonDriver<'_> {
         let closed = node::runtime::unmount(fs, cluster_node.as_ref().filter(|_| !is_transferred)).await;
         if let (Ok(()), Err(cause)) = (&self.result, &closed) {
             let problem = format!("{}; {}", one_line(cause), remedy(cause));
-            self.result = Err(MountError::NotClean { device: paths.device.clone(), problem });
+            self.result = Err(DaemonError::Node(MountError::NotClean { device: paths.device.clone(), problem }));
         }
         let is_restart = self.mount.iter().flat_map(|mount| &mount.restart).any(|restart| restart.is_committed());
         DaemonEvent::VolumeClosed {
@@ -297,7 +298,7 @@ impl DaemonDriver<'_> {
             }
             let state = match &self.result {
                 Ok(()) => State::Clean,
-                Err(MountError::NotClean { problem, .. }) => State::Failed(problem.clone()),
+                Err(DaemonError::Node(MountError::NotClean { problem, .. })) => State::Failed(problem.clone()),
                 Err(error) => State::Failed(one_line(error)),
             };
             if let Some(registration) = &mut mount.registration {

@@ -1,9 +1,8 @@
 //! The entry point of the guardian process.
 
-use node::error::status;
-
 use super::MountRequest;
 use super::driver::Signals;
+use crate::error::status;
 use crate::guardian::driver::GuardianDriver;
 pub use crate::guardian::link::GUARD;
 

@@ -17,13 +17,14 @@ pub use node::linux::boot::{DISKS as BOOT_DISKS, NEW_DISKS};
 use node::linux::layers::DeviceStack;
 use node::linux::{self, boot, progress};
 
+use crate::error::{DaemonError, status};
 use crate::guardian::machine::Backoff;
 use crate::guardian::successor;
 use crate::system::options::Options;
 use crate::system::utab;
 pub use mounts::registry;
 use mounts::target;
-use node::error::{MountError, one_line, status};
+use node::error::{MountError, one_line};
 
 mod activity;
 pub mod anchor;
@@ -97,7 +98,7 @@ pub struct MountRequest {
 ///
 /// # Errors
 /// The mount has failed.
-pub fn start(request: &MountRequest, daemon_arguments: &[OsString]) -> Result<(), MountError> {
+pub fn start(request: &MountRequest, daemon_arguments: &[OsString]) -> Result<(), DaemonError> {
     let paths = MountPaths::resolve(request, DaemonRole::First)?;
     let checkpoint = vhdx::checkpoint_warning(&paths.device, request.options.fs.read_only);
     for warning in checkpoint.map(|it| it.to_string()).into_iter().chain(request.options.warning()) {
@@ -111,7 +112,7 @@ pub fn start(request: &MountRequest, daemon_arguments: &[OsString]) -> Result<()
     paths.refuse_if_mounted(&request.options)?;
     loop {
         match detach::start(daemon_arguments) {
-            Err(MountError::Reported { status: TRY_AGAIN, .. }) => {}
+            Err(DaemonError::Reported { status: TRY_AGAIN, .. }) => {}
             result => return result,
         }
     }
@@ -121,7 +122,7 @@ pub fn start(request: &MountRequest, daemon_arguments: &[OsString]) -> Result<()
 ///
 /// # Errors
 /// The mount has failed, or the unmount was not clean.
-pub fn run_in_foreground(request: &MountRequest) -> Result<(), MountError> {
+pub fn run_in_foreground(request: &MountRequest) -> Result<(), DaemonError> {
     support::log::start(true);
     driver::run(request, DaemonRole::First, &mut Reporter::foreground())
 }
@@ -164,7 +165,7 @@ pub fn run_as_daemon(request: &MountRequest) -> u8 {
 
 /// Runs the first daemon of a mount. Soon after a boot, a disk that fails does not end the mount attempt: a fence agent
 /// restarts a machine while its storage path is still down.
-fn run_first(request: &MountRequest, reporter: &mut Reporter) -> Result<(), MountError> {
+fn run_first(request: &MountRequest, reporter: &mut Reporter) -> Result<(), DaemonError> {
     progress::use_terminal();
     if request.options.ignored.iter().any(|option| option == utab::NETDEV) {
         boot::note_mount_from_fstab();
@@ -191,11 +192,11 @@ fn run_replacement(
     claim: Option<i32>,
     backoff: Backoff,
     reporter: &mut Reporter,
-) -> Result<(), MountError> {
+) -> Result<(), DaemonError> {
     let takeover = inherited
         .map(|descriptors| InheritedConnection::receive(descriptors, claim))
         .transpose()
-        .map_err(MountError::system("taking over the mount"))?;
+        .map_err(DaemonError::system("taking over the mount"))?;
     let working_dir = plan::working_dir();
     let mount_point = request.target.display();
     if takeover.is_none() && mounts::dead::dead_at(&target::resolve(&request.target)?).is_none() {
@@ -208,11 +209,11 @@ fn run_replacement(
     let device = takeover.as_ref().and_then(|takeover| registry::Record::left_by(takeover.description.fs()));
     let layers = device.and_then(|record| DeviceStack::of(&record.device)).map_or(Ok(()), |stack| stack.reconnect());
     match driver::run(request, takeover.as_ref().map_or(DaemonRole::Remount, DaemonRole::Successor), reporter) {
-        Err(MountError::Interrupted) => {
+        Err(DaemonError::Node(MountError::Interrupted)) => {
             if let Some(connection) = takeover.as_ref() {
                 connection.stop();
             }
-            Err(MountError::Interrupted)
+            Err(DaemonError::Node(MountError::Interrupted))
         }
         Err(error) if reporter.is_reporting() => {
             // The first failures are logged, and then about one a minute.
@@ -242,8 +243,8 @@ fn run_replacement(
 ///
 /// # Errors
 /// A node has, or may have, the volume mounted; or the journals cannot be replayed.
-pub fn recover_dead_nodes(device: &Path, nodes: &[String]) -> Result<(), MountError> {
+pub fn recover_dead_nodes(device: &Path, nodes: &[String]) -> Result<(), DaemonError> {
     let _claim = device::claim_shared(device)?;
     let opened = block::open(device, block::OpenOptions::default())?;
-    runtime()?.block_on(node::runtime::ClusterNode::recover(opened, &linux::Identity::at(device), nodes))
+    Ok(runtime()?.block_on(node::runtime::ClusterNode::recover(opened, &linux::Identity::at(device), nodes))?)
 }

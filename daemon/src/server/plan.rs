@@ -5,13 +5,13 @@ use std::path::PathBuf;
 use cluster::times::{DeadAfter, Lease};
 use fuse_mount::coherence::CacheMode;
 use mounts::{mountinfo, target};
-use node::error::MountError;
 use node::runtime::Durable;
 
 use super::device::device_of;
 use super::registry::{Record, Registered, State};
 use super::takeover::InheritedConnection;
 use super::{MountRequest, vhdx};
+use crate::error::DaemonError;
 use crate::guardian::successor;
 use crate::system::leftover;
 use crate::system::options::Options;
@@ -56,7 +56,7 @@ pub(super) struct MountPlan<'a> {
 }
 
 impl<'a> MountPlan<'a> {
-    pub(super) fn new(request: &MountRequest, role: DaemonRole<'a>) -> Result<Self, MountError> {
+    pub(super) fn new(request: &MountRequest, role: DaemonRole<'a>) -> Result<Self, DaemonError> {
         let paths = MountPaths::resolve(request, role)?;
         let requested = &request.options;
         let checkpoint = vhdx::checkpoint_warning(&paths.device, requested.fs.read_only);
@@ -111,12 +111,12 @@ pub(super) struct MountPaths {
 impl MountPaths {
     /// Resolves the device and the mount point, and makes the checks that need no claim on the device. A first mount
     /// also detaches dead mounts from the mount point.
-    pub(super) fn resolve(request: &MountRequest, role: DaemonRole<'_>) -> Result<Self, MountError> {
+    pub(super) fn resolve(request: &MountRequest, role: DaemonRole<'_>) -> Result<Self, DaemonError> {
         if !rustix::process::geteuid().is_root() {
-            return Err(MountError::NotRoot);
+            return Err(DaemonError::NotRoot);
         }
         request.options.check_single()?;
-        mounts::features::open_fuse().map_err(MountError::NoFuse)?;
+        mounts::features::open_fuse().map_err(DaemonError::NoFuse)?;
         let target = match target::resolve(&request.target) {
             // The mount may have been moved, or exist only in other namespaces.
             Err(_) if matches!(role, DaemonRole::Successor(_)) => request.target.clone(),
@@ -143,7 +143,7 @@ impl MountPaths {
             // The daemon of a mount there may just have been killed: the mount fails already, but the process is still
             // closing its files.
             if request.fake || !leftover::wait_for_dying(&target)? {
-                return Err(error);
+                return Err(error.into());
             }
             leftover::clear_target(&target)?;
             target::check(&target)?;
@@ -154,12 +154,12 @@ impl MountPaths {
     }
 
     /// Refuses to mount the volume on top of a mount of itself. That would be a second node, with a second journal.
-    fn refuse_if_mounted_there(&self) -> Result<(), MountError> {
-        let mounts = mountinfo::read().map_err(MountError::system("reading /proc/self/mountinfo"))?;
+    fn refuse_if_mounted_there(&self) -> Result<(), DaemonError> {
+        let mounts = mountinfo::read().map_err(mounts::error::LookupError::MountTable)?;
         let existing = mountinfo::at(&mounts, &self.target).filter(|existing| existing.source == self.device);
         match existing.and_then(|existing| Registered::of(existing.fs)) {
             Some(Registered { record: Record { state: State::Serving, pid, .. }, .. }) => {
-                Err(MountError::MountedAlready { device: self.device.clone(), mounted_on: self.target.clone(), pid })
+                Err(DaemonError::MountedAlready { device: self.device.clone(), mounted_on: self.target.clone(), pid })
             }
             _ => Ok(()),
         }

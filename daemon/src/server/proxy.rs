@@ -8,7 +8,6 @@ use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 
 use fuse::Notifier;
 use fuse_mount::coherence::execute_probe;
-use node::error::status;
 
 use super::directory_flocks::keeper;
 use fuse::own_mount;
@@ -16,6 +15,8 @@ pub use fuse::proxy::ARGUMENT;
 use fuse::proxy::{self, CallKind, worker};
 use mounts::connection;
 use mounts::mountinfo::FsId;
+
+use crate::error::status;
 
 /// Starts the proxy for the connection `kernel` of `fs`. Must be called before the daemon serves it. `is_lazy`: few
 /// calls are expected, so only the first call starts the process.

@@ -6,11 +6,12 @@
 use std::error::Error;
 use std::time::Duration;
 
+use crate::error::status;
 pub use crate::guardian::loss_record::ARGUMENT;
 use crate::guardian::loss_record::{Order, provisional};
 use fuse_mount::takeover::Ledger;
 use mounts::faults::table::FaultTable;
-use node::error::{one_line, status};
+use node::error::one_line;
 use node::linux::find_area;
 use node::runtime::{ClusterHandle, Durable};
 

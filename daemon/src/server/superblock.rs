@@ -20,10 +20,10 @@ use fuse::Ended;
 use fuse::syscall::{self, Source};
 use mounts::features;
 use mounts::mountinfo::{FsId, FsType};
-use node::error::MountError;
 use tokio::runtime::Handle;
 
 use super::plan::{MountPaths, MountPlan};
+use crate::error::DaemonError;
 use crate::system::options::Options;
 use crate::system::{anchor, leftover};
 
@@ -38,7 +38,7 @@ pub(super) fn create(
     fs: &Fs,
     paths: &MountPaths,
     options: &Options,
-) -> Result<FsType, MountError> {
+) -> Result<FsType, DaemonError> {
     let device = &paths.device;
     let target = &paths.target;
     let source = |kind| Source { kind, device: &paths.source, block_bytes: fs.block_size_bytes() };
@@ -76,7 +76,7 @@ pub(super) fn create(
     }
     if kind == FsType::Fuse {
         syscall::mount(fuse, source(kind), target, options.flags, &options.security)
-            .map_err(|source| MountError::Refused { target: target.clone(), source })?;
+            .map_err(|source| DaemonError::Refused { target: target.clone(), source })?;
     }
     Ok(kind)
 }

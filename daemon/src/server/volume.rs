@@ -21,6 +21,7 @@ use tokio::sync::watch;
 
 use super::corruption::CorruptionFlag;
 use super::plan::{DaemonRole, MountPaths, MountPlan};
+use crate::error::DaemonError;
 use crate::guardian::link::CacheNote;
 
 /// A volume that can serve requests.
@@ -47,7 +48,7 @@ impl MountedVolume {
         device: Arc<dyn BlockDevice>,
         cache_note: Arc<CacheNote>,
         stop: impl Future<Output = ()>,
-    ) -> Result<Self, MountError> {
+    ) -> Result<Self, DaemonError> {
         let mut stop = pin!(stop);
         let mut fs_options = plan.options.fs.clone();
         let path = &plan.paths.device;
@@ -69,7 +70,7 @@ impl MountedVolume {
                 cluster_node = &mut joining => cluster_node?,
                 () = &mut stop => {
                     end.send_replace(true);
-                    return leave_and_fail(joining.await?, MountError::Interrupted).await;
+                    return leave_and_fail(joining.await?, DaemonError::Node(MountError::Interrupted)).await;
                 }
             }
         };
@@ -110,7 +111,8 @@ impl MountedVolume {
         };
         drop(reporting);
         corruption.record_failed_mount(mounted.as_ref().err()).await;
-        let fs = mounted.map_err(|source| not_mounted(path, source))?.ok_or(MountError::Interrupted)?;
+        let fs =
+            mounted.map_err(|source| not_mounted(path, source))?.ok_or(DaemonError::Node(MountError::Interrupted))?;
         corruption.warn_if_set().await;
         tokio::spawn(Arc::clone(&corruption).watch(Arc::clone(&fs)));
         Ok(Self { fs, device, frontend, cache_note, mode, cluster_node, single_node, lost, corruption })
@@ -143,11 +145,11 @@ async fn join(
     ended: watch::Receiver<bool>,
     fs_options: &mut MountOptions,
     frontend: Arc<dyn Frontend>,
-) -> Result<Option<ClusterNode>, MountError> {
+) -> Result<Option<ClusterNode>, DaemonError> {
     let MountPaths { device: path, target, volume_uuid: volume, .. } = &plan.paths;
     let superblock = read_superblock(&**device).await.map_err(|error| not_mounted(path, error))?;
     if volume.is_some_and(|volume| volume != superblock.uuid) {
-        return Err(MountError::AnotherVolume { device: path.clone(), target: target.clone() });
+        return Err(DaemonError::AnotherVolume { device: path.clone(), target: target.clone() });
     }
     let identity = plan.options.identity.clone().with_device(path);
     // A lease in the identity would set `dead_after` as well.
@@ -162,7 +164,7 @@ async fn join(
     if let Some(copies) = copies
         && let Err(error) = copies.after_joining().await
     {
-        return leave_and_fail(cluster_node, error).await;
+        return leave_and_fail(cluster_node, error.into()).await;
     }
     if let (Some(cluster_node), Some((lease, dead_after))) = (&cluster_node, plan.times) {
         cluster_node.set_times(lease, dead_after);
@@ -174,7 +176,7 @@ async fn join(
 }
 
 /// Leaves the cluster cleanly, and fails the mount.
-async fn leave_and_fail<T>(cluster_node: Option<ClusterNode>, error: MountError) -> Result<T, MountError> {
+async fn leave_and_fail<T>(cluster_node: Option<ClusterNode>, error: DaemonError) -> Result<T, DaemonError> {
     if let Some(cluster_node) = cluster_node {
         cluster_node.leave(true).await;
     }

@@ -9,14 +9,15 @@ use mounts::connection;
 use mounts::dead::{is_dead, is_without_daemon};
 use mounts::mountinfo::{self, FsId, Mount};
 use mounts::registry::Registered;
-use node::error::MountError;
 use rustix::mount::UnmountFlags;
+
+use crate::error::DaemonError;
 
 /// Detaches the dead lunfs mounts on the mount point.
 ///
 /// # Errors
 /// One of them cannot be unmounted.
-pub fn clear_target(point: &Path) -> Result<(), MountError> {
+pub fn clear_target(point: &Path) -> Result<(), DaemonError> {
     // Dead mounts can be stacked. mountinfo is read again each time, because a lazy unmount may remove several.
     while let Some(dead) = read()?.iter().rev().find(|mount| mount.point == point && is_dead(mount)) {
         detach(dead)?;
@@ -29,28 +30,28 @@ pub fn clear_target(point: &Path) -> Result<(), MountError> {
 ///
 /// # Errors
 /// mountinfo or the daemon's record cannot be read.
-pub fn wait_for_dying(point: &Path) -> Result<bool, MountError> {
+pub fn wait_for_dying(point: &Path) -> Result<bool, DaemonError> {
     let mounts = read()?;
     let Some(mount) = mountinfo::at(&mounts, point).filter(|mount| mount.is_ours()) else { return Ok(false) };
     if !is_without_daemon(point) {
         return Ok(false);
     }
     if let Some(daemon) = Registered::of(mount.fs) {
-        daemon.wait().map_err(MountError::system("waiting for the previous daemon to exit"))?;
+        daemon.wait().map_err(DaemonError::system("waiting for the previous daemon to exit"))?;
     }
     Ok(true)
 }
 
 /// Waits for the exit of a killed daemon whose mount covers the mount point. Its guardian keeps the connection open, so
 /// the mount may still answer from the kernel's caches.
-pub(crate) fn wait_for_killed(point: &Path) -> Result<(), MountError> {
+pub(crate) fn wait_for_killed(point: &Path) -> Result<(), DaemonError> {
     let mounts = read()?;
     let daemon =
         mountinfo::at(&mounts, point).filter(|mount| mount.is_ours()).and_then(|mount| Registered::of(mount.fs));
     if let Some(daemon) = daemon.filter(|daemon| fuse::is_killed(daemon.record.pid)) {
         let reason = format!("for the killed daemon of this mount point (PID {}) to exit", daemon.record.pid);
         let _reporting = node::linux::progress::report(move || Some(reason.clone()));
-        daemon.wait().map_err(MountError::system("waiting for the previous daemon to exit"))?;
+        daemon.wait().map_err(DaemonError::system("waiting for the previous daemon to exit"))?;
     }
     Ok(())
 }
@@ -60,7 +61,7 @@ pub(crate) fn wait_for_killed(point: &Path) -> Result<(), MountError> {
 ///
 /// # Errors
 /// One of them cannot be unmounted.
-pub fn clear_device(device: &Path) -> Result<(), MountError> {
+pub fn clear_device(device: &Path) -> Result<(), DaemonError> {
     for mount in read()?.iter().rev().filter(|mount| mount.is_ours() && is_same_device(&mount.source, device)) {
         detach(mount)?;
     }
@@ -79,11 +80,11 @@ pub fn is_held(device: &Path) -> bool {
         && connection::is_alive(fs).unwrap_or_else(|| connection::make_visible(fs).is_ok())
 }
 
-fn read() -> Result<Vec<Mount>, MountError> {
-    mountinfo::read().map_err(MountError::system("reading /proc/self/mountinfo"))
+fn read() -> Result<Vec<Mount>, DaemonError> {
+    mountinfo::read().map_err(DaemonError::system("reading /proc/self/mountinfo"))
 }
 
-fn detach(dead: &Mount) -> Result<(), MountError> {
+fn detach(dead: &Mount) -> Result<(), DaemonError> {
     tracing::warn!(mount_point = %dead.point.display(), "detaching a stale mount whose daemon has died");
     // The connection of a dead daemon has ended, unless another process still has it open.
     if let Err(error) = connection::abort(dead.fs) {
@@ -92,7 +93,7 @@ fn detach(dead: &Mount) -> Result<(), MountError> {
     match syscall::unmount(&dead.point, UnmountFlags::DETACH) {
         // Already gone, together with a parent mount.
         Err(error) if error.kind() == io::ErrorKind::InvalidInput => Ok(()),
-        result => result.map_err(|source| MountError::Unmount { path: dead.point.clone(), source }),
+        result => result.map_err(|source| DaemonError::Unmount { path: dead.point.clone(), source }),
     }
 }
 

@@ -7,9 +7,8 @@ use std::ffi::OsString;
 use std::os::unix::process::CommandExt;
 use std::process::Command;
 
-use node::error::MountError;
-
 use super::options::Options;
+use crate::error::DaemonError;
 
 /// The environment variable that holds the option. Programs that the daemon starts for users must not inherit it.
 pub const VARIABLE: &str = "LUNFS_MOUNT_FENCE";
@@ -26,7 +25,7 @@ pub fn reveal(list: &str) -> String {
 ///
 /// # Errors
 /// The program cannot be executed.
-pub fn hide(options: &Options) -> Result<(), MountError> {
+pub fn hide(options: &Options) -> Result<(), DaemonError> {
     let secret: Vec<&String> = options.given_for("fence").filter(|option| option.contains(',')).collect();
     // Only the last `fence=` counts, and a placeholder that another one follows has no effect.
     let Some(last) = secret.last() else { return Ok(()) };
@@ -36,7 +35,7 @@ pub fn hide(options: &Options) -> Result<(), MountError> {
         old.iter().map(|word| word.to_str().map_or_else(|| word.clone(), |text| replace(text).into())).collect();
     let Some((name, arguments)) = new.split_first().filter(|_| new != old) else { return Ok(()) };
     // Not /proc/self/exe, which would rename the process.
-    let program = std::env::current_exe().map_err(MountError::system("locating the lunfs executable"))?;
+    let program = std::env::current_exe().map_err(DaemonError::system("locating the lunfs executable"))?;
     let error = Command::new(program).arg0(name).args(arguments).env(VARIABLE, last).exec();
-    Err(MountError::system("hiding the options of the fence agent")(error))
+    Err(DaemonError::system("hiding the options of the fence agent")(error))
 }

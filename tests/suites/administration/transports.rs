@@ -99,7 +99,7 @@ fn large_requests(dir: &Path) {
         assert_eq!(data::first_difference(seed, 0, &read), None, "{len} bytes");
     }
     // Also read past the page cache.
-    let direct = i32::try_from(rustix::fs::OFlags::DIRECT.bits()).unwrap();
+    let direct = i32::try_from(OFlags::DIRECT.bits()).unwrap();
     let file = File::options().read(true).custom_flags(direct).open(dir.join("large")).unwrap();
     let mut buffer = block::device::IoBuf::zeroed(4 << 20);
     file.read_exact_at(&mut buffer, 0).unwrap();

@@ -22,10 +22,10 @@ use fuse::native::backing;
 use fuse::proxy::{self, worker};
 use mounts::connection;
 use mounts::mountinfo::FsId;
-use node::error::status;
 use parking_lot::Mutex;
 
 use super::{Progress, server_byte, signature};
+use crate::error::status;
 use crate::system::anchor;
 
 /// The first command-line argument of a server. An optional second one is the UUID that the anchor shows.

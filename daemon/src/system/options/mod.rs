@@ -1,6 +1,5 @@
 //! Parses the mount options after `-o`, as [`table::TABLE`] defines them.
 
-mod error;
 pub(super) mod table;
 
 use std::net::SocketAddr;
@@ -14,8 +13,8 @@ use node::linux::Identity;
 use node::linux::fence::Method;
 use rustix::mount::MountFlags;
 
-pub use self::error::OptionError;
 use self::table::{ATIME_FLAGS, Record, Syntax, TABLE};
+use crate::error::OptionError;
 
 /// The parsed mount options.
 #[derive(Debug, Clone)]
@@ -62,7 +61,7 @@ pub struct Options {
     pub ignored: Vec<String>,
     /// The options that belong to a setting, in order, each after the name of its setting. Only the record of
     /// [`super::settings`] and [`super::secret_option`] need their spelling.
-    pub(super) given: Vec<(&'static str, String)>,
+    pub(crate) given: Vec<(&'static str, String)>,
 }
 
 /// The default cache size. A small machine gets an eighth of its memory, rounded up to a multiple of the smallest

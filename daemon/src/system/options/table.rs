@@ -38,7 +38,7 @@ pub(in crate::system) enum Syntax {
     Ignored,
     /// Is refused for this reason.
     Unsupported(&'static str),
-    /// Is refused with [`super::OptionError::Panic`].
+    /// Is refused with [`crate::error::OptionError::Panic`].
     Panic,
 }
 
