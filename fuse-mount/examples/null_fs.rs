@@ -17,8 +17,8 @@ use fs_core::types::attr::{
 };
 use fuse::syscall::{self, Source};
 use fuse::{
-    Attributes, Entry, Errno, FuseNodeId, LookupResult, Opened, Process, Reader, Service, Session, StatfsReply,
-    Transport, TransportOptions,
+    Attributes, Entry, Errno, FuseNodeId, LookupResult, Opened, Process, Reader, Requester, Service, Session,
+    StatfsReply, Transport, TransportOptions,
 };
 use mounts::mountinfo::FsType;
 
@@ -127,7 +127,7 @@ fn entry(attr: Attr) -> Entry {
 impl Service for NullFs {
     type Data = Zeroes;
 
-    async fn lookup(&self, parent: FuseNodeId, name: &[u8]) -> Result<LookupResult, Errno> {
+    async fn lookup(&self, _: &Requester, parent: FuseNodeId, name: &[u8]) -> Result<LookupResult, Errno> {
         let tree = self.tree();
         let found = tree.entries.get(&(parent.0, name.to_vec())).and_then(|number| tree.inodes.get(number));
         Ok(found.map_or(LookupResult::Nothing { valid: FOREVER }, |attr| LookupResult::Entry(entry(*attr))))
@@ -135,12 +135,18 @@ impl Service for NullFs {
 
     fn forget(&self, _node: FuseNodeId, _count: u64) {}
 
-    async fn getattr(&self, node: FuseNodeId) -> Result<Attributes, Errno> {
+    async fn getattr(&self, _: &Requester, node: FuseNodeId) -> Result<Attributes, Errno> {
         let attr = *self.tree().inodes.get(&node.0).ok_or(Errno::STALE)?;
         Ok(Attributes { attr, valid: FOREVER })
     }
 
-    async fn setattr(&self, node: FuseNodeId, change: &SetAttr, _process: Process) -> Result<Attributes, Errno> {
+    async fn setattr(
+        &self,
+        _: &Requester,
+        node: FuseNodeId,
+        change: &SetAttr,
+        _process: Process,
+    ) -> Result<Attributes, Errno> {
         let mut tree = self.tree();
         let attr = tree.inodes.get_mut(&node.0).ok_or(Errno::STALE)?;
         attr.permissions = change.permissions.unwrap_or(attr.permissions);
@@ -156,6 +162,7 @@ impl Service for NullFs {
 
     async fn mknod(
         &self,
+        _: &Requester,
         parent: FuseNodeId,
         name: &[u8],
         mode: u32,
@@ -167,6 +174,7 @@ impl Service for NullFs {
 
     async fn create(
         &self,
+        _: &Requester,
         parent: FuseNodeId,
         name: &[u8],
         mode: u32,
@@ -180,16 +188,31 @@ impl Service for NullFs {
         ))
     }
 
-    async fn mkdir(&self, parent: FuseNodeId, name: &[u8], mode: u32, _caller: Caller) -> Result<Entry, Errno> {
+    async fn mkdir(
+        &self,
+        _: &Requester,
+        parent: FuseNodeId,
+        name: &[u8],
+        mode: u32,
+        _caller: Caller,
+    ) -> Result<Entry, Errno> {
         self.create_inode(parent, name, FileKind::Directory, mode)
     }
 
-    async fn symlink(&self, parent: FuseNodeId, name: &[u8], _target: &[u8], _caller: Caller) -> Result<Entry, Errno> {
+    async fn symlink(
+        &self,
+        _: &Requester,
+        parent: FuseNodeId,
+        name: &[u8],
+        _target: &[u8],
+        _caller: Caller,
+    ) -> Result<Entry, Errno> {
         self.create_inode(parent, name, FileKind::Symlink, 0o777)
     }
 
     async fn link(
         &self,
+        _: &Requester,
         _node: FuseNodeId,
         _parent: FuseNodeId,
         _name: &[u8],
@@ -198,16 +221,17 @@ impl Service for NullFs {
         Err(Errno::NOSYS)
     }
 
-    async fn unlink(&self, parent: FuseNodeId, name: &[u8]) -> Result<(), Errno> {
+    async fn unlink(&self, _: &Requester, parent: FuseNodeId, name: &[u8]) -> Result<(), Errno> {
         self.remove(parent, name)
     }
 
-    async fn rmdir(&self, parent: FuseNodeId, name: &[u8]) -> Result<(), Errno> {
+    async fn rmdir(&self, _: &Requester, parent: FuseNodeId, name: &[u8]) -> Result<(), Errno> {
         self.remove(parent, name)
     }
 
     async fn rename(
         &self,
+        _: &Requester,
         source: (FuseNodeId, &[u8]),
         target: (FuseNodeId, &[u8]),
         _mode: RenameMode,
@@ -219,12 +243,19 @@ impl Service for NullFs {
         Ok(())
     }
 
-    async fn open(&self, _node: FuseNodeId, _flags: OpenFlags, _caller: Caller) -> Result<Opened, Errno> {
+    async fn open(
+        &self,
+        _: &Requester,
+        _node: FuseNodeId,
+        _flags: OpenFlags,
+        _caller: Caller,
+    ) -> Result<Opened, Errno> {
         Ok(Opened { keep_cache: true, ..Opened::default() })
     }
 
     async fn read(
         &self,
+        _: &Requester,
         node: FuseNodeId,
         offset_bytes: u64,
         len_bytes: u32,
@@ -237,6 +268,7 @@ impl Service for NullFs {
 
     async fn write(
         &self,
+        _: &Requester,
         node: FuseNodeId,
         offset_bytes: u64,
         data: Vec<u8>,
@@ -264,6 +296,7 @@ impl Service for NullFs {
 
     async fn readdir(
         &self,
+        _: &Requester,
         node: FuseNodeId,
         after: u64,
         add: &mut (dyn FnMut(&DirEntry) -> bool + Send),
@@ -278,6 +311,7 @@ impl Service for NullFs {
 
     async fn readdirplus(
         &self,
+        _: &Requester,
         node: FuseNodeId,
         after: u64,
         _count_max: usize,

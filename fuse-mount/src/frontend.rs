@@ -156,7 +156,7 @@ impl Frontend for FuseFrontend {
     }
 
     fn cache_pages(&self, inode: u64, range_bytes: Range<u64>) {
-        self.cache.cache_pages(self.cache.node_of(inode), range_bytes);
+        self.cache.cache_pages(self.cache.node_of(inode), range_bytes, fuse::polled::is_write_through());
     }
 
     fn has_cached_pages(&self, inode: u64) -> bool {

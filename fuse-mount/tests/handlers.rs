@@ -11,7 +11,7 @@ use fs_core::fs::{Fs, MountOptions};
 use fs_core::types::attr::{
     Caller, FileKind, OpenFlags, RenameMode, SeekTarget, SetAttr, SetXattr, Timestamp, WriteFlags, XattrMode,
 };
-use fuse::{Entry, Errno, FuseNodeId, LookupResult, Process, Reader};
+use fuse::{Entry, Errno, FuseNodeId, LookupResult, Process, Reader, Requester};
 use fuse_mount::handlers::Handlers;
 use node::linux::clock::Clock;
 
@@ -49,20 +49,20 @@ async fn give_root_a_generation(device: &MemDevice) {
 }
 
 async fn create(handlers: &Handlers, name: &[u8]) -> Entry {
-    handlers.create(ROOT, name, 0o100_644, true, READ, USER).await.unwrap().0
+    handlers.create(Requester::none(), ROOT, name, 0o100_644, true, READ, USER).await.unwrap().0
 }
 
 #[tokio::test]
 async fn root_has_node_id_one_and_reports_its_inode_number() {
     let (fs, handlers) = volume().await;
-    let root = handlers.getattr(ROOT).await.unwrap().attr;
+    let root = handlers.getattr(Requester::none(), ROOT).await.unwrap().attr;
     assert_eq!(root.ino, fs.root());
     assert_ne!(root.ino.get(), ROOT.0);
     assert_eq!(root.generation, 7);
     assert_eq!(root.kind, FileKind::Directory);
     let file = create(&handlers, b"file").await;
     assert_eq!(file.node, FuseNodeId(file.attr.ino.get()));
-    assert_eq!(handlers.getattr(FuseNodeId(0)).await.unwrap_err(), Errno::STALE);
+    assert_eq!(handlers.getattr(Requester::none(), FuseNodeId(0)).await.unwrap_err(), Errno::STALE);
 }
 
 #[tokio::test]
@@ -72,7 +72,7 @@ async fn lookup_of_dot_resolves_a_file_handle() {
     let found = |node, name: &'static [u8]| {
         let handlers = &handlers;
         async move {
-            match handlers.lookup(node, name).await {
+            match handlers.lookup(Requester::none(), node, name).await {
                 Ok(LookupResult::Entry(entry)) => Ok((entry.node, entry.attr.generation)),
                 Ok(LookupResult::Nothing { .. }) => panic!("something that may be remembered"),
                 Err(errno) => Err(errno),
@@ -80,7 +80,7 @@ async fn lookup_of_dot_resolves_a_file_handle() {
         }
     };
     assert_eq!(found(file.node, b".").await, Ok((file.node, file.attr.generation)));
-    let dir = handlers.mkdir(ROOT, b"dir", 0o755, USER).await.unwrap();
+    let dir = handlers.mkdir(Requester::none(), ROOT, b"dir", 0o755, USER).await.unwrap();
     for (node, name) in [(ROOT, b".".as_slice()), (ROOT, b".."), (dir.node, b"..")] {
         assert_eq!(found(node, name).await, Ok((ROOT, 0)), "the kernel knows no other root than generation 0");
     }
@@ -92,25 +92,29 @@ async fn lookup_of_dot_resolves_a_file_handle() {
 #[tokio::test]
 async fn missing_entry_gets_a_cacheable_negative_reply() {
     let (_fs, handlers) = volume().await;
-    match handlers.lookup(ROOT, b"nothing").await.unwrap() {
+    match handlers.lookup(Requester::none(), ROOT, b"nothing").await.unwrap() {
         LookupResult::Nothing { valid } => assert!(!valid.is_zero()),
         LookupResult::Entry(entry) => panic!("{entry:?}"),
     }
     create(&handlers, b"nothing").await;
-    assert!(matches!(handlers.lookup(ROOT, b"nothing").await.unwrap(), LookupResult::Entry(_)));
+    assert!(matches!(handlers.lookup(Requester::none(), ROOT, b"nothing").await.unwrap(), LookupResult::Entry(_)));
 }
 
 #[tokio::test]
 async fn create_opens_an_existing_file_unless_exclusive() {
     let (_fs, handlers) = volume().await;
     let first = create(&handlers, b"file").await;
-    handlers.write(first.node, 0, b"data".to_vec(), WriteFlags::default(), process_of(USER)).await.unwrap();
+    handlers
+        .write(Requester::none(), first.node, 0, b"data".to_vec(), WriteFlags::default(), process_of(USER))
+        .await
+        .unwrap();
     let truncating = OpenFlags { write: true, truncate: true, append: false };
-    let (second, opened) = handlers.create(ROOT, b"file", 0o100_644, false, truncating, USER).await.unwrap();
+    let (second, opened) =
+        handlers.create(Requester::none(), ROOT, b"file", 0o100_644, false, truncating, USER).await.unwrap();
     assert_eq!((second.node, second.attr.size_bytes), (first.node, 0));
     assert!(opened.keep_cache);
-    assert_eq!(handlers.getattr(first.node).await.unwrap().attr.size_bytes, 0);
-    let refused = handlers.create(ROOT, b"file", 0o100_644, true, READ, USER).await;
+    assert_eq!(handlers.getattr(Requester::none(), first.node).await.unwrap().attr.size_bytes, 0);
+    let refused = handlers.create(Requester::none(), ROOT, b"file", 0o100_644, true, READ, USER).await;
     assert_eq!(refused.unwrap_err(), Errno(17));
 }
 
@@ -119,14 +123,20 @@ async fn create_opens_an_existing_file_unless_exclusive() {
 #[tokio::test]
 async fn create_of_an_existing_entry_that_needs_checks_fails_with_estale() {
     let (_fs, handlers) = volume().await;
-    handlers.mkdir(ROOT, b"directory", 0o755, USER).await.unwrap();
-    handlers.symlink(ROOT, b"link", b"elsewhere", USER).await.unwrap();
-    handlers.create(ROOT, b"secret", 0o100_600, true, READ, Caller { uid: 7, ..USER }).await.unwrap();
+    handlers.mkdir(Requester::none(), ROOT, b"directory", 0o755, USER).await.unwrap();
+    handlers.symlink(Requester::none(), ROOT, b"link", b"elsewhere", USER).await.unwrap();
+    handlers
+        .create(Requester::none(), ROOT, b"secret", 0o100_600, true, READ, Caller { uid: 7, ..USER })
+        .await
+        .unwrap();
     for name in ["directory", "link", "secret"] {
-        let opened = handlers.create(ROOT, name.as_bytes(), 0o100_644, false, READ, USER).await;
+        let opened = handlers.create(Requester::none(), ROOT, name.as_bytes(), 0o100_644, false, READ, USER).await;
         assert_eq!(opened.unwrap_err(), Errno::STALE, "{name}");
     }
-    handlers.create(ROOT, b"secret", 0o100_644, false, READ, Caller { uid: 0, ..USER }).await.unwrap();
+    handlers
+        .create(Requester::none(), ROOT, b"secret", 0o100_644, false, READ, Caller { uid: 0, ..USER })
+        .await
+        .unwrap();
 }
 
 #[tokio::test]
@@ -148,7 +158,7 @@ async fn full_readdirplus_reply_continues_after_its_last_entry() {
             names.push(name.name.clone());
             true
         };
-        handlers.readdirplus(ROOT, start, 20, &mut add).await.unwrap();
+        handlers.readdirplus(Requester::none(), ROOT, start, 20, &mut add).await.unwrap();
         if names.len() == before {
             break;
         }
@@ -163,13 +173,16 @@ async fn full_readdirplus_reply_continues_after_its_last_entry() {
 async fn seek_finds_data_and_holes_and_read_stops_at_eof() {
     let (_fs, handlers) = volume().await;
     let file = create(&handlers, b"file").await.node;
-    let written = handlers.write(file, 1 << 20, vec![7; 10], WriteFlags::default(), process_of(USER)).await.unwrap();
+    let written = handlers
+        .write(Requester::none(), file, 1 << 20, vec![7; 10], WriteFlags::default(), process_of(USER))
+        .await
+        .unwrap();
     assert_eq!(written, 10);
     assert_eq!(handlers.seek(file, 0, SeekTarget::Hole).await.unwrap(), 0);
     assert!(handlers.seek(file, 0, SeekTarget::Data).await.unwrap() <= 1 << 20);
     assert_eq!(handlers.seek(file, 2 << 20, SeekTarget::Data).await.unwrap_err(), Errno::NXIO);
     assert_eq!(handlers.seek(file, -1, SeekTarget::Data).await.unwrap_err(), Errno::NXIO);
-    let data = handlers.read(file, (1 << 20) + 5, 100, Reader::Process).await.unwrap();
+    let data = handlers.read(Requester::none(), file, (1 << 20) + 5, 100, Reader::Process).await.unwrap();
     assert_eq!(&*data, [7; 5]);
 }
 
@@ -177,13 +190,16 @@ async fn seek_finds_data_and_holes_and_read_stops_at_eof() {
 async fn unlinked_file_exists_until_the_kernel_forgets_it() {
     let (fs, handlers) = volume().await;
     let file = create(&handlers, b"file").await.node;
-    handlers.rename((ROOT, b"file"), (ROOT, b"other"), RenameMode::NoReplace, Caller::default()).await.unwrap();
-    handlers.unlink(ROOT, b"other").await.unwrap();
-    assert_eq!(handlers.getattr(file).await.unwrap().attr.nlink, 0);
+    handlers
+        .rename(Requester::none(), (ROOT, b"file"), (ROOT, b"other"), RenameMode::NoReplace, Caller::default())
+        .await
+        .unwrap();
+    handlers.unlink(Requester::none(), ROOT, b"other").await.unwrap();
+    assert_eq!(handlers.getattr(Requester::none(), file).await.unwrap().attr.nlink, 0);
     handlers.forget(file, 1);
     // A FORGET never drops the root's reference.
     handlers.forget(ROOT, 1);
-    handlers.getattr(ROOT).await.unwrap();
+    handlers.getattr(Requester::none(), ROOT).await.unwrap();
     fs.unmount().await.unwrap();
 }
 
@@ -192,9 +208,12 @@ async fn chown_clears_setuid_even_for_root() {
     let (_fs, handlers) = volume().await;
     let file = create(&handlers, b"file").await.node;
     let permissions = SetAttr { permissions: Some(0o6755), ..SetAttr::default() };
-    assert_eq!(handlers.setattr(file, &permissions, process_of(USER)).await.unwrap().attr.permissions, 0o6755);
+    assert_eq!(
+        handlers.setattr(Requester::none(), file, &permissions, process_of(USER)).await.unwrap().attr.permissions,
+        0o6755
+    );
     let owner = SetAttr { uid: Some(13), ..SetAttr::default() };
-    let changed = handlers.setattr(file, &owner, process_of(Caller::default())).await.unwrap().attr;
+    let changed = handlers.setattr(Requester::none(), file, &owner, process_of(Caller::default())).await.unwrap().attr;
     assert_eq!((changed.uid, changed.permissions), (13, 0o755));
 }
 
@@ -213,14 +232,20 @@ async fn xattrs_are_set_listed_and_refused_with_the_right_errno() {
     let (_fs, handlers) = volume().await;
     let file = create(&handlers, b"file").await.node;
     let how = SetXattr::default();
-    handlers.setxattr(file, b"user.a", b"value", &how, process_of(USER)).await.unwrap();
-    handlers.setxattr(file, b"trusted.b", b"", &how, process_of(USER)).await.unwrap();
-    assert_eq!(handlers.getxattr(file, b"user.a").await.unwrap(), b"value");
+    handlers.setxattr(Requester::none(), file, b"user.a", b"value", &how, process_of(USER)).await.unwrap();
+    handlers.setxattr(Requester::none(), file, b"trusted.b", b"", &how, process_of(USER)).await.unwrap();
+    assert_eq!(handlers.getxattr(Requester::none(), file, b"user.a").await.unwrap(), b"value");
     assert_eq!(handlers.listxattr(file, USER).await.unwrap(), b"user.a\0");
     assert_eq!(handlers.listxattr(file, Caller::default()).await.unwrap(), b"user.a\0trusted.b\0");
     let create_only = SetXattr { mode: XattrMode::Create, ..how.clone() };
-    assert_eq!(handlers.setxattr(file, b"user.a", b"", &create_only, process_of(USER)).await.unwrap_err(), Errno(17));
-    assert_eq!(handlers.setxattr(file, b"what.a", b"", &how, process_of(USER)).await.unwrap_err(), Errno::OPNOTSUPP);
-    handlers.removexattr(file, b"user.a", process_of(USER)).await.unwrap();
-    assert_eq!(handlers.getxattr(file, b"user.a").await.unwrap_err(), Errno(61));
+    assert_eq!(
+        handlers.setxattr(Requester::none(), file, b"user.a", b"", &create_only, process_of(USER)).await.unwrap_err(),
+        Errno(17)
+    );
+    assert_eq!(
+        handlers.setxattr(Requester::none(), file, b"what.a", b"", &how, process_of(USER)).await.unwrap_err(),
+        Errno::OPNOTSUPP
+    );
+    handlers.removexattr(Requester::none(), file, b"user.a", process_of(USER)).await.unwrap();
+    assert_eq!(handlers.getxattr(Requester::none(), file, b"user.a").await.unwrap_err(), Errno(61));
 }

@@ -1,13 +1,9 @@
-//! Gives handlers the context of the running request: its thread, its intent, and its credentials if the kernel has
-//! omitted them.
-
-use std::cell::RefCell;
+//! Describes the sender of a request: its thread, its intent, and its credentials if the kernel has omitted them.
 
 use fs_core::types::attr::Caller;
 use fs_core::volume::atime::Atime;
+use parking_lot::Mutex;
 use support::proc::Status;
-
-use super::Process;
 
 /// The user and group of a request that creates no inode, once the mount allows idmapped mounts.
 pub const UNKNOWN_ID: u32 = u32::MAX;
@@ -23,7 +19,7 @@ pub enum AccessMode {
     ReadAppend,
 }
 
-/// The details of a request that cache coherence needs and that `Service` does not pass.
+/// The details of a request that cache coherence needs.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Intent {
     pub access: AccessMode,
@@ -64,39 +60,39 @@ impl Intent {
     }
 }
 
-tokio::task_local! {
-    static REQUESTER: (u32, Intent, RefCell<Vec<Box<dyn Send>>>);
+/// The sender of one request. The transport drops it after the reply.
+pub struct Requester {
+    /// The thread that waits for the request; 0 for the kernel itself, or for a thread outside the daemon's PID
+    /// namespace.
+    pub thread: u32,
+    pub intent: Intent,
+    /// The guards of [`Requester::keep_until_reply`]; `None` if no reply follows.
+    kept: Option<Mutex<Vec<Box<dyn Send>>>>,
 }
 
-/// Serves `request` on behalf of `thread`.
-pub fn scope<F: Future>(thread: u32, intent: Intent, request: F) -> impl Future<Output = F::Output> {
-    REQUESTER.scope((thread, intent, RefCell::default()), request)
-}
+impl Requester {
+    pub const fn new(thread: u32, intent: Intent) -> Self {
+        Self { thread, intent, kept: Some(Mutex::new(Vec::new())) }
+    }
 
-/// Drops `guard` after the reply to the running request has been sent.
-pub fn keep_until_reply(guard: Box<dyn Send>) {
-    REQUESTER.try_with(|(.., kept)| kept.borrow_mut().push(guard)).ok();
-}
+    /// The requester of the daemon's own work, and of all requests through fuser.
+    pub fn none() -> &'static Self {
+        static NONE: Requester =
+            Requester { thread: 0, intent: Intent::of_open(libc::O_WRONLY.cast_unsigned()), kept: None };
+        &NONE
+    }
 
-/// The intent of the running request. Only the native transport provides it.
-pub fn intent() -> Intent {
-    REQUESTER.try_with(|(_, intent, _)| *intent).unwrap_or_default()
-}
+    /// Drops `guard` after the reply has been sent.
+    pub fn keep_until_reply(&self, guard: Box<dyn Send>) {
+        if let Some(kept) = &self.kept {
+            kept.lock().push(guard);
+        }
+    }
 
-/// Whether the running request, a read of a file or directory, counts as an access.
-pub fn atime() -> Atime {
-    if intent().keeps_atime { Atime::Keep } else { Atime::Update }
-}
-
-/// The thread that waits for the running request; 0 for the kernel itself, or for a thread outside the daemon's PID
-/// namespace.
-pub fn thread() -> u32 {
-    REQUESTER.try_with(|(thread, ..)| *thread).unwrap_or(0)
-}
-
-/// The thread of the running request, with the credentials that /proc shows.
-pub fn process() -> Process {
-    Process { caller: identify(Caller { uid: UNKNOWN_ID, gid: UNKNOWN_ID, umask: 0 }, thread()), pid: thread() }
+    /// Whether the request, a read of a file or directory, counts as an access.
+    pub const fn atime(&self) -> Atime {
+        if self.intent.keeps_atime { Atime::Keep } else { Atime::Update }
+    }
 }
 
 /// Fills in omitted credentials from /proc. They stay unknown, and so unprivileged, for a thread that the daemon cannot

@@ -11,7 +11,7 @@ use super::interruption::Interruption;
 use super::ioctl::{Ioctl, IoctlCaller, IoctlReply};
 use super::lock::AdvisoryLock;
 use super::native::Notifier;
-use super::{Attributes, Entry, Errno, FuseNodeId, LookupResult, Opened, Process, Reader, StatfsReply};
+use super::{Attributes, Entry, Errno, FuseNodeId, LookupResult, Opened, Process, Reader, Requester, StatfsReply};
 
 /// A filesystem as FUSE sees it. Each request method returns the content of its reply.
 ///
@@ -64,14 +64,24 @@ pub trait Service: Send + Sync + 'static {
     }
 
     /// LOOKUP.
-    fn lookup(&self, parent: FuseNodeId, name: &[u8]) -> impl Future<Output = Result<LookupResult, Errno>> + Send;
+    fn lookup(
+        &self,
+        requester: &Requester,
+        parent: FuseNodeId,
+        name: &[u8],
+    ) -> impl Future<Output = Result<LookupResult, Errno>> + Send;
     /// FORGET: the kernel drops `count` references.
     fn forget(&self, node: FuseNodeId, count: u64);
     /// GETATTR.
-    fn getattr(&self, node: FuseNodeId) -> impl Future<Output = Result<Attributes, Errno>> + Send;
+    fn getattr(
+        &self,
+        requester: &Requester,
+        node: FuseNodeId,
+    ) -> impl Future<Output = Result<Attributes, Errno>> + Send;
     /// SETATTR.
     fn setattr(
         &self,
+        requester: &Requester,
         node: FuseNodeId,
         change: &SetAttr,
         process: Process,
@@ -81,6 +91,7 @@ pub trait Service: Send + Sync + 'static {
     /// MKNOD.
     fn mknod(
         &self,
+        requester: &Requester,
         parent: FuseNodeId,
         name: &[u8],
         mode: u32,
@@ -88,8 +99,10 @@ pub trait Service: Send + Sync + 'static {
         caller: Caller,
     ) -> impl Future<Output = Result<Entry, Errno>> + Send;
     /// CREATE.
+    #[allow(clippy::too_many_arguments)] // Those of the request.
     fn create(
         &self,
+        requester: &Requester,
         parent: FuseNodeId,
         name: &[u8],
         mode: u32,
@@ -100,6 +113,7 @@ pub trait Service: Send + Sync + 'static {
     /// MKDIR.
     fn mkdir(
         &self,
+        requester: &Requester,
         parent: FuseNodeId,
         name: &[u8],
         mode: u32,
@@ -108,6 +122,7 @@ pub trait Service: Send + Sync + 'static {
     /// SYMLINK.
     fn symlink(
         &self,
+        requester: &Requester,
         parent: FuseNodeId,
         name: &[u8],
         target: &[u8],
@@ -116,18 +131,30 @@ pub trait Service: Send + Sync + 'static {
     /// LINK.
     fn link(
         &self,
+        requester: &Requester,
         node: FuseNodeId,
         parent: FuseNodeId,
         name: &[u8],
         caller: Caller,
     ) -> impl Future<Output = Result<Entry, Errno>> + Send;
     /// UNLINK.
-    fn unlink(&self, parent: FuseNodeId, name: &[u8]) -> impl Future<Output = Result<(), Errno>> + Send;
+    fn unlink(
+        &self,
+        requester: &Requester,
+        parent: FuseNodeId,
+        name: &[u8],
+    ) -> impl Future<Output = Result<(), Errno>> + Send;
     /// RMDIR.
-    fn rmdir(&self, parent: FuseNodeId, name: &[u8]) -> impl Future<Output = Result<(), Errno>> + Send;
+    fn rmdir(
+        &self,
+        requester: &Requester,
+        parent: FuseNodeId,
+        name: &[u8],
+    ) -> impl Future<Output = Result<(), Errno>> + Send;
     /// RENAME and RENAME2: `source` and `target` are directory and name.
     fn rename(
         &self,
+        requester: &Requester,
         source: (FuseNodeId, &[u8]),
         target: (FuseNodeId, &[u8]),
         mode: RenameMode,
@@ -136,6 +163,7 @@ pub trait Service: Send + Sync + 'static {
     /// RENAME2 with `RENAME_WHITEOUT`.
     fn rename_with_whiteout(
         &self,
+        _requester: &Requester,
         _source: (FuseNodeId, &[u8]),
         _target: (FuseNodeId, &[u8]),
         _mode: RenameMode,
@@ -146,6 +174,7 @@ pub trait Service: Send + Sync + 'static {
     /// TMPFILE: creates an unlinked file, and opens it. After [`Errno::NOSYS`] the kernel does not ask again.
     fn tmpfile(
         &self,
+        _requester: &Requester,
         _parent: FuseNodeId,
         _mode: u32,
         _flags: OpenFlags,
@@ -156,6 +185,7 @@ pub trait Service: Send + Sync + 'static {
     /// OPEN.
     fn open(
         &self,
+        requester: &Requester,
         node: FuseNodeId,
         flags: OpenFlags,
         caller: Caller,
@@ -163,6 +193,7 @@ pub trait Service: Send + Sync + 'static {
     /// READ.
     fn read(
         &self,
+        requester: &Requester,
         node: FuseNodeId,
         offset_bytes: u64,
         len_bytes: u32,
@@ -171,6 +202,7 @@ pub trait Service: Send + Sync + 'static {
     /// WRITE: returns the number of bytes written.
     fn write(
         &self,
+        requester: &Requester,
         node: FuseNodeId,
         offset_bytes: u64,
         data: Vec<u8>,
@@ -195,6 +227,7 @@ pub trait Service: Send + Sync + 'static {
     /// READDIR: passes the entries after the cookie `after` to `add`, until it returns false.
     fn readdir(
         &self,
+        requester: &Requester,
         node: FuseNodeId,
         after: u64,
         add: &mut (dyn FnMut(&DirEntry) -> bool + Send),
@@ -202,6 +235,7 @@ pub trait Service: Send + Sync + 'static {
     /// READDIRPLUS: the same with attributes. `add` takes no more than `count_max` entries.
     fn readdirplus(
         &self,
+        requester: &Requester,
         node: FuseNodeId,
         after: u64,
         count_max: usize,
@@ -222,6 +256,7 @@ pub trait Service: Send + Sync + 'static {
     /// SETXATTR. [`Errno::NOSYS`]: the kernel does not ask again.
     fn setxattr(
         &self,
+        _requester: &Requester,
         _node: FuseNodeId,
         _name: &[u8],
         _value: &[u8],
@@ -231,7 +266,12 @@ pub trait Service: Send + Sync + 'static {
         async { Err(Errno::NOSYS) }
     }
     /// GETXATTR: returns the whole value, whatever the size of the caller's buffer.
-    fn getxattr(&self, _node: FuseNodeId, _name: &[u8]) -> impl Future<Output = Result<Vec<u8>, Errno>> + Send {
+    fn getxattr(
+        &self,
+        _requester: &Requester,
+        _node: FuseNodeId,
+        _name: &[u8],
+    ) -> impl Future<Output = Result<Vec<u8>, Errno>> + Send {
         async { Err(Errno::NOSYS) }
     }
     /// LISTXATTR: returns the names, each terminated by NUL.
@@ -241,6 +281,7 @@ pub trait Service: Send + Sync + 'static {
     /// REMOVEXATTR.
     fn removexattr(
         &self,
+        _requester: &Requester,
         _node: FuseNodeId,
         _name: &[u8],
         _process: Process,
@@ -250,8 +291,10 @@ pub trait Service: Send + Sync + 'static {
 
     /// FALLOCATE. An interruption ends it with [`Errno::INTR`], without undoing the completed part. After
     /// [`Errno::NOSYS`] the kernel does not ask again.
+    #[allow(clippy::too_many_arguments)] // Those of the request.
     fn fallocate(
         &self,
+        _requester: &Requester,
         _node: FuseNodeId,
         _offset_bytes: u64,
         _len_bytes: u64,
@@ -266,6 +309,7 @@ pub trait Service: Send + Sync + 'static {
     /// ends the copy early. After [`Errno::NOSYS`] the kernel copies the data itself, and does not ask again.
     fn copy_file_range(
         &self,
+        _requester: &Requester,
         _source: (FuseNodeId, u64),
         _target: (FuseNodeId, u64),
         _len_bytes: u64,
@@ -305,6 +349,7 @@ pub trait Service: Send + Sync + 'static {
     /// SETLK, or SETLKW if `wait` is present. An interruption ends the wait with [`Errno::INTR`].
     fn setlk(
         &self,
+        _requester: &Requester,
         _node: FuseNodeId,
         _handle: u64,
         _lock: AdvisoryLock,

@@ -10,7 +10,7 @@ use std::time::Duration;
 use fs_core::ops::handle::Orphan;
 use fs_core::types::addr::InodeNo;
 use fs_core::types::attr::FileKind;
-use fuse::{Errno, FuseNodeId};
+use fuse::{Errno, FuseNodeId, Requester};
 
 use super::cache::KernelCache;
 use super::handles::{KIND_BITS, MAPPER, READDIR_CACHE, READER, WRITER, kind_of};
@@ -56,14 +56,20 @@ impl Coherence {
     }
 
     /// Verifies an inherited inode, takes one reference to it, and treats the kernel's cached copy as stale.
-    pub async fn adopt(&self, ino: InodeNo, inherited: InheritedInode, orphan: Orphan) -> Result<(), Errno> {
+    pub async fn adopt(
+        &self,
+        requester: &Requester,
+        ino: InodeNo,
+        inherited: InheritedInode,
+        orphan: Orphan,
+    ) -> Result<(), Errno> {
         let Some(cache) = self.shared() else { return Err(Errno::STALE) };
         let node = inherited.node;
         let attr = match node {
             FuseNodeId::ROOT => self.fs.getattr(ino).await?,
             _ => self.fs.reopen(ino, inherited.generation, orphan).await?,
         };
-        cache.inherit(node, &attr);
+        cache.inherit(requester, node, &attr);
         cache.table.lock().adopt_dentries(node, cache.now());
         let kinds = || inherited.handles.iter().map(|handle| kind_of(*handle));
         if attr.kind == FileKind::Directory {
@@ -78,7 +84,7 @@ impl Coherence {
             cache.discard_unwritten(node, &ALL);
         }
         for kind in kinds().filter(|kind| matches!(*kind, READER | WRITER | MAPPER)) {
-            cache.open(node);
+            cache.open(requester, node);
             if kind != READER {
                 cache.add_writer(node, kind == MAPPER).await;
             }

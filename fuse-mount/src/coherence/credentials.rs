@@ -5,7 +5,7 @@ use std::sync::Arc;
 use fs_core::types::addr::InodeNo;
 use fs_core::types::attr::Ownership;
 use fs_core::types::credentials::CallerCredentials;
-use fuse::requester;
+use fuse::polled;
 
 use super::cache::KernelCache;
 
@@ -15,22 +15,22 @@ pub(super) struct RequesterCredentials(pub(super) Option<Arc<KernelCache>>);
 
 impl CallerCredentials for RequesterCredentials {
     fn is_in_group(&self, gid: u32) -> bool {
-        requester::process().is_member(gid) || mutant!(KeepSetgid)
+        polled::process().is_member(gid) || mutant!(KeepSetgid)
     }
 
     fn may_move(&self, directory: InodeNo, name: &[u8], inode: InodeNo) -> bool {
         let Some(cache) = self.0.as_ref().filter(|_| !mutant!(MoveOutdatedDentry)) else { return true };
         let name = (cache.node_of(directory.get()), name);
         let node = cache.node_of(inode.get());
-        cache.table.lock().may_move(requester::thread(), name, node, cache.now())
+        cache.table.lock().may_move(polled::thread(), name, node, cache.now())
     }
 
     fn uid(&self) -> Option<u32> {
-        Some(requester::process().caller.uid)
+        Some(polled::process().caller.uid)
     }
 
     fn thread(&self) -> Option<u32> {
-        Some(requester::thread()).filter(|thread| *thread != 0)
+        Some(polled::thread()).filter(|thread| *thread != 0)
     }
 
     fn cached_target(&self, directory: InodeNo, name: &[u8]) -> Option<u64> {
@@ -41,7 +41,7 @@ impl CallerCredentials for RequesterCredentials {
 
     fn may_remove(&self, directory: InodeNo, owners: [Ownership; 2]) -> bool {
         let Some(cache) = self.0.as_ref().filter(|_| !mutant!(TrustStickyCheck)) else { return true };
-        let process = requester::process();
+        let process = polled::process();
         // Only the kernel knows the credentials that apply below overlayfs or on an idmapped mount. Its sticky-bit
         // check has seen the right inode unless a peer has taken the directory's glock since the lookup.
         owners.iter().any(|owner| owner.uid == process.caller.uid || process.counts_as(*owner))

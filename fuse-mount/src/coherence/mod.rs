@@ -54,7 +54,7 @@ use std::sync::{Arc, OnceLock};
 use attributes::FailedWrites;
 pub use cache::{CacheMode, KernelCache};
 use fs_core::fs::Fs;
-use fuse::FuseNodeId;
+use fuse::{FuseNodeId, Requester};
 use kernel::Kernel;
 pub use linux::{InodeAddress, Linux, Uptime, execute_probe, open_inode};
 pub use pages::ALL;
@@ -144,7 +144,7 @@ impl Coherence {
     }
 
     /// Whether the running request comes from the daemon's own probe.
-    pub fn serves_probe(&self) -> bool {
-        self.shared().is_some_and(|cache| cache.serves_probe())
+    pub fn serves_probe(&self, requester: &Requester) -> bool {
+        self.shared().is_some_and(|cache| cache.serves_probe(requester))
     }
 }

@@ -4,8 +4,8 @@ use std::sync::atomic::Ordering;
 
 use fs_core::types::addr::InodeNo;
 use fs_core::types::attr::{Attr, Caller, OpenFlags};
-use fuse::requester::{self, AccessMode, Intent};
-use fuse::{Errno, FuseNodeId, Opened};
+use fuse::requester::{AccessMode, Intent};
+use fuse::{Errno, FuseNodeId, Opened, Requester};
 
 use super::cache::CacheMode;
 use super::handles::{KIND_BITS, MAPPER, READDIR_CACHE, READER, WRITER, kind_of};
@@ -18,55 +18,75 @@ impl Coherence {
     }
 
     /// Serves OPEN. The reply waits until the kernel has the file's current size, mode and owner.
-    pub async fn open(&self, ino: InodeNo, flags: OpenFlags, caller: Caller) -> Result<Opened, Errno> {
+    pub async fn open(
+        &self,
+        requester: &Requester,
+        ino: InodeNo,
+        flags: OpenFlags,
+        caller: Caller,
+    ) -> Result<Opened, Errno> {
         if self.omits_opens {
             return Err(Errno::NOSYS);
         }
         let node = FuseNodeId(ino.get());
         if let Some(cache) = self.shared() {
-            cache.table.lock().note_opener(node, requester::thread());
+            cache.table.lock().note_opener(node, requester.thread);
         }
-        let opened = self.open_without_barrier(ino, flags, caller).await?;
+        let opened = self.open_without_barrier(requester, ino, flags, caller).await?;
         if let Some(cache) = self.shared() {
             cache.repeat_missed_invalidations();
-            cache.attribute_barrier(node).await.inspect_err(|_| self.close(node, opened.handle))?;
-            self.settle_shrinking(node).await;
+            cache.attribute_barrier(requester, node).await.inspect_err(|_| self.close(node, opened.handle))?;
+            self.settle_shrinking(requester, node).await;
         }
         Ok(opened)
     }
 
     /// Opens, for a CREATE, a file that a peer has created since the kernel's lookup. The reply sets the size, so no
     /// barrier is needed.
-    pub async fn open_existing(&self, found: &Attr, flags: OpenFlags, caller: Caller) -> Result<Opened, Errno> {
+    pub async fn open_existing(
+        &self,
+        requester: &Requester,
+        found: &Attr,
+        flags: OpenFlags,
+        caller: Caller,
+    ) -> Result<Opened, Errno> {
         let node = FuseNodeId(found.ino.get());
-        let Some(cache) = self.shared() else { return self.open_without_barrier(found.ino, flags, caller).await };
+        let Some(cache) = self.shared() else {
+            return self.open_without_barrier(requester, found.ino, flags, caller).await;
+        };
         // The request does not refer to this inode, so the kernel may not hold it, or this daemon may not have adopted
         // it yet.
-        cache.report(node, found, 1);
+        cache.report(requester, node, found, 1);
         let open = async {
             cache.await_tail(node).await?;
             self.drop_inherited_pages(node).await;
-            self.open_without_barrier(found.ino, flags, caller).await
+            self.open_without_barrier(requester, found.ino, flags, caller).await
         };
         let opened = open.await;
         cache.table.lock().forget(node, 1);
         opened
     }
 
-    async fn open_without_barrier(&self, ino: InodeNo, flags: OpenFlags, caller: Caller) -> Result<Opened, Errno> {
+    async fn open_without_barrier(
+        &self,
+        requester: &Requester,
+        ino: InodeNo,
+        flags: OpenFlags,
+        caller: Caller,
+    ) -> Result<Opened, Errno> {
         let node = FuseNodeId(ino.get());
         // Registered first: a lease loss then either invalidates the file's pages or delays this open.
-        let mut opened = self.register(node);
+        let mut opened = self.register(requester, node);
         let checked = async {
             self.fs.open(ino, flags, caller).await?;
-            self.choose_caching(node, &mut opened, flags, false).await;
+            self.choose_caching(requester, node, &mut opened, flags, false).await;
             if let Some(cache) = self.shared().filter(|_| !opened.direct) {
                 cache.await_parallel_writes(node).await?;
             }
             // Cached reads do not reach the daemon, so a read-only open updates atime. A writer may never read, so its
             // READs do that instead.
             let reads_cache = self.mode == CacheMode::Cached && !opened.direct && !flags.write;
-            if reads_cache && !requester::intent().keeps_atime && self.fs.access(ino).await? {
+            if reads_cache && !requester.intent.keeps_atime && self.fs.access(ino).await? {
                 self.invalidate_attributes(node);
             }
             Ok(())
@@ -75,24 +95,37 @@ impl Coherence {
     }
 
     /// Opens the file that CREATE or TMPFILE has just made.
-    pub async fn open_new(&self, node: FuseNodeId, flags: OpenFlags, is_temporary: bool) -> Opened {
-        let mut opened = self.register(node);
-        self.choose_caching(node, &mut opened, flags, is_temporary).await;
+    pub async fn open_new(
+        &self,
+        requester: &Requester,
+        node: FuseNodeId,
+        flags: OpenFlags,
+        is_temporary: bool,
+    ) -> Opened {
+        let mut opened = self.register(requester, node);
+        self.choose_caching(requester, node, &mut opened, flags, is_temporary).await;
         opened
     }
 
-    fn register(&self, node: FuseNodeId) -> Opened {
+    fn register(&self, requester: &Requester, node: FuseNodeId) -> Opened {
         match &self.policy {
-            CachePolicy::Unshared(unshared) => return unshared.open(node),
-            CachePolicy::Shared(cache) => cache.open(node),
+            CachePolicy::Unshared(unshared) => return unshared.open(requester, node),
+            CachePolicy::Shared(cache) => cache.open(requester, node),
         }
         Opened { keep_cache: true, direct: true, handle: self.handle(READER) }
     }
 
-    async fn choose_caching(&self, node: FuseNodeId, opened: &mut Opened, flags: OpenFlags, is_temporary: bool) {
+    async fn choose_caching(
+        &self,
+        requester: &Requester,
+        node: FuseNodeId,
+        opened: &mut Opened,
+        flags: OpenFlags,
+        is_temporary: bool,
+    ) {
         let Some((cache, kernel)) = self.shared().zip(self.kernel.get()) else { return };
         let mappings = MmapSupport::of(kernel.protocol());
-        let intent = requester::intent();
+        let intent = requester.intent;
         let can_map = matches!(intent.access, AccessMode::ReadWrite | AccessMode::ReadAppend);
         if flags.write {
             cache.add_writer(node, can_map).await;
@@ -105,7 +138,7 @@ impl Coherence {
                 let is_requested = cache.table.lock().is_requested_by_peer(node, cache.now());
                 // If the daemon cannot see the thread, it cannot restore data that a writeback zeroes during the
                 // thread's write.
-                let is_hidden = requester::thread() == 0;
+                let is_hidden = requester.thread == 0;
                 self.caches_read_write
                     && !(is_requested
                         || is_hidden

@@ -9,7 +9,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use fs_core::glock::interrupt;
-use fuse::{Errno, FuseNodeId, requester};
+use fuse::{Errno, FuseNodeId, Requester};
 use parking_lot::Mutex;
 
 use super::cache::KernelCache;
@@ -19,9 +19,9 @@ pub(super) const WARN_AFTER: Duration = Duration::from_secs(10);
 
 impl KernelCache {
     /// The probe that has sent the running request.
-    pub(super) fn running_probe(&self) -> Option<Arc<MountProbe>> {
-        let is_requester = |probe: &Arc<MountProbe>| probe.thread.load(Ordering::SeqCst) == requester::thread();
-        self.probes.lock().iter().filter_map(Weak::upgrade).find(is_requester).filter(|_| requester::thread() != 0)
+    pub(super) fn running_probe(&self, requester: &Requester) -> Option<Arc<MountProbe>> {
+        let is_requester = |probe: &Arc<MountProbe>| probe.thread.load(Ordering::SeqCst) == requester.thread;
+        self.probes.lock().iter().filter_map(Weak::upgrade).find(is_requester).filter(|_| requester.thread != 0)
     }
 
     /// Whether `shrinker` is a probe that is still in its system calls.
@@ -34,21 +34,21 @@ impl KernelCache {
             .any(|it| Shrinker::of_probe(&it) == shrinker && is_running(&it))
     }
 
-    pub(super) fn serves_probe(&self) -> bool {
-        self.running_probe().is_some()
+    pub(super) fn serves_probe(&self, requester: &Requester) -> bool {
+        self.running_probe(requester).is_some()
     }
 
     /// Whether the running request is the permission check of the root with which a probe of another inode begins.
     /// A peer may hold the root's glock while it waits for that inode, so the reply must not need it.
-    pub(super) fn serves_probe_of_other(&self, node: FuseNodeId) -> bool {
+    pub(super) fn serves_probe_of_other(&self, requester: &Requester, node: FuseNodeId) -> bool {
         node == FuseNodeId::ROOT
-            && self.running_probe().is_some_and(|probe| probe.node != node)
+            && self.running_probe(requester).is_some_and(|probe| probe.node != node)
             && !mutant!(ProbeLocksRoot)
     }
 
     /// Whether the running request is that of a probe which lowers the kernel's size to `size`.
-    pub(super) fn lowers_size(&self, size: u64) -> bool {
-        self.running_probe().is_some_and(|probe| size < probe.kernel_size)
+    pub(super) fn lowers_size(&self, requester: &Requester, size: u64) -> bool {
+        self.running_probe(requester).is_some_and(|probe| size < probe.kernel_size)
     }
 
     /// Runs a probe. Returns the attributes that the kernel holds, and those that the daemon has replied to the probe's
@@ -56,14 +56,16 @@ impl KernelCache {
     /// guarantee.
     pub(super) async fn probe(
         &self,
+        requester: &Requester,
         node: FuseNodeId,
         action: Action,
     ) -> Result<Option<(AttributeSnapshot, Option<AttributeSnapshot>)>, Errno> {
-        self.probe_from(0, node, action).await
+        self.probe_from(requester, 0, node, action).await
     }
 
     pub(super) fn new_probe(
         &self,
+        requester: &Requester,
         kernel_size: u64,
         node: FuseNodeId,
         action: Action,
@@ -75,7 +77,7 @@ impl KernelCache {
             node,
             ino,
             generation,
-            requester: requester::thread(),
+            requester: requester.thread,
             action,
             thread: AtomicU32::new(0),
             kernel_size,
@@ -89,11 +91,12 @@ impl KernelCache {
 
     pub(super) async fn probe_from(
         &self,
+        requester: &Requester,
         kernel_size: u64,
         node: FuseNodeId,
         action: Action,
     ) -> Result<Option<(AttributeSnapshot, Option<AttributeSnapshot>)>, Errno> {
-        let Some(probe) = self.new_probe(kernel_size, node, action, None) else { return Ok(None) };
+        let Some(probe) = self.new_probe(requester, kernel_size, node, action, None) else { return Ok(None) };
         self.run_probe(probe).await
     }
 

@@ -9,7 +9,7 @@ use std::time::Duration;
 use fs_core::fs::Fs;
 use fs_core::types::addr::InodeNo;
 use fs_core::types::attr::{Attr, DirEntry, FileKind};
-use fuse::{Attributes, Entry, Errno, FuseNodeId, LookupResult, requester};
+use fuse::{Attributes, Entry, Errno, FuseNodeId, LookupResult, Requester};
 
 use super::cache::KernelCache;
 use super::dentries::{DentryKey, LookupDecision};
@@ -22,6 +22,7 @@ impl KernelCache {
     /// attributes and replying with them.
     async fn await_barriers(
         self: &Arc<Self>,
+        requester: &Requester,
         fs: &Fs,
         attr: &Attr,
         ticket: Ticket,
@@ -33,13 +34,13 @@ impl KernelCache {
                 if !is_lookup {
                     let mut table = self.table.lock();
                     table.adopt_dentries(node, self.now());
-                    table.note_walk(requester::thread());
+                    table.note_walk(requester.thread);
                 }
-                self.directory_barrier(fs, (node, attr), ticket, is_lookup).await.map_err(Errno::from)
+                self.directory_barrier(requester, fs, (node, attr), ticket, is_lookup).await.map_err(Errno::from)
             }
             // Waiting would deadlock: a short read waits for this probe, and the invalidation of the tail waits for
             // that read.
-            _ if self.lowers_size(attr.size_bytes) => Ok(()),
+            _ if self.lowers_size(requester, attr.size_bytes) => Ok(()),
             _ => self.await_tail(node).await,
         }
     }
@@ -62,8 +63,15 @@ impl Coherence {
 
     /// Sets the dentry timeout of `entry`. Its attributes get a long timeout only if the dentry has one, and so is in
     /// the ledger.
-    fn set_dentry_timeout(&self, name: DentryKey<'_>, entry: &mut Entry, ticket: Ticket, is_readdirplus: bool) {
-        entry.valid = self.dentry_timeout(name, Some((entry.node, &entry.attr)), ticket);
+    fn set_dentry_timeout(
+        &self,
+        requester: &Requester,
+        name: DentryKey<'_>,
+        entry: &mut Entry,
+        ticket: Ticket,
+        is_readdirplus: bool,
+    ) {
+        entry.valid = self.dentry_timeout(requester, name, Some((entry.node, &entry.attr)), ticket);
         let Some(cache) = self.shared().filter(|_| entry.attr.kind != FileKind::Directory) else { return };
         if entry.valid == TIMEOUT_LONG {
             entry.attr_valid = cache.retain_attributes(entry.node, &entry.attr, entry.attr_valid, is_readdirplus);
@@ -79,19 +87,26 @@ impl Coherence {
 
     /// Builds a reply that passes one of the filesystem's inode references to the kernel. `limit` bounds the
     /// attributes' timeout.
-    pub(super) fn entry(&self, attr: Attr, ticket: Ticket, limit: Duration) -> Entry {
-        self.build_entry(attr, ticket, limit, true)
+    pub(super) fn entry(&self, requester: &Requester, attr: Attr, ticket: Ticket, limit: Duration) -> Entry {
+        self.build_entry(requester, attr, ticket, limit, true)
     }
 
     /// As [`Coherence::entry`], for LOOKUP and READDIRPLUS. They have no attribute barrier, so their thread must not
     /// resize an open file.
-    fn found_entry(&self, attr: Attr, ticket: Ticket) -> Entry {
-        let entry = self.build_entry(attr, ticket, FOREVER, false);
+    fn found_entry(&self, requester: &Requester, attr: Attr, ticket: Ticket) -> Entry {
+        let entry = self.build_entry(requester, attr, ticket, FOREVER, false);
         self.withhold_size(entry.node);
         entry
     }
 
-    fn build_entry(&self, attr: Attr, ticket: Ticket, limit: Duration, may_resize: bool) -> Entry {
+    fn build_entry(
+        &self,
+        requester: &Requester,
+        attr: Attr,
+        ticket: Ticket,
+        limit: Duration,
+        may_resize: bool,
+    ) -> Entry {
         let node = self.node_of(attr.ino);
         let attr_valid = match &self.policy {
             CachePolicy::Unshared(unshared) => {
@@ -99,8 +114,8 @@ impl Coherence {
                 unshared.timeout
             }
             CachePolicy::Shared(cache) => {
-                cache.record_report(node, &attr, 1, may_resize);
-                cache.attribute_timeout(node, &attr, ticket, limit)
+                cache.record_report(requester, node, &attr, 1, may_resize);
+                cache.attribute_timeout(requester, node, &attr, ticket, limit)
             }
         };
         // The kernel's root has generation 0, and the kernel would treat any other generation as a different inode.
@@ -120,39 +135,44 @@ impl Coherence {
     }
 
     /// Serves GETATTR.
-    pub async fn getattr(&self, node: FuseNodeId, ino: InodeNo) -> Result<Attributes, Errno> {
+    pub async fn getattr(&self, requester: &Requester, node: FuseNodeId, ino: InodeNo) -> Result<Attributes, Errno> {
         let Some(cache) = self.shared() else {
             return Ok(Attributes { attr: self.fs.getattr(ino).await?, valid: self.plain_timeout() });
         };
-        if let Some(reply) = cache.forced_getattr_reply(node) {
+        if let Some(reply) = cache.forced_getattr_reply(requester, node) {
             return reply;
         }
-        if cache.serves_probe_of_other(node) {
+        if cache.serves_probe_of_other(requester, node) {
             cache.yield_to_barrier(node).await;
             if let Some(reply) = cache.directory_placeholder(node) {
                 return Ok(reply);
             }
         }
-        if !cache.serves_probe() {
+        if !cache.serves_probe(requester) {
             cache.yield_to_invalidation(node).await;
         }
         let ticket = self.ticket();
-        let cached_mtime = cache.mtime_of_pages(node);
+        let cached_mtime = cache.mtime_of_pages(requester, node);
         let read = async {
-            let attr = cache.read_attributes(&self.fs, node, ino).await?;
+            let attr = cache.read_attributes(requester, &self.fs, node, ino).await?;
             Ok(Attr { mtime: cached_mtime.unwrap_or(attr.mtime), ..attr })
         };
-        let attr = cache.read_and_report(node, read).await?;
-        cache.await_barriers(&self.fs, &attr, ticket, false).await?;
-        if cache.may_skip_barrier(node, attr.size_bytes).await? {
+        let attr = cache.read_and_report(requester, node, read).await?;
+        cache.await_barriers(requester, &self.fs, &attr, ticket, false).await?;
+        if cache.may_skip_barrier(requester, node, attr.size_bytes).await? {
             return Ok(Attributes { attr, valid: Duration::ZERO });
         }
-        cache.attribute_barrier(node).await?;
-        self.settle_shrinking(node).await;
+        cache.attribute_barrier(requester, node).await?;
+        self.settle_shrinking(requester, node).await;
         let limit = if cached_mtime.is_some() { Duration::ZERO } else { FOREVER };
         Ok(Attributes {
             attr,
-            valid: cache.retain_attributes(node, &attr, cache.attribute_timeout(node, &attr, ticket, limit), false),
+            valid: cache.retain_attributes(
+                node,
+                &attr,
+                cache.attribute_timeout(requester, node, &attr, ticket, limit),
+                false,
+            ),
         })
     }
 
@@ -167,12 +187,15 @@ impl Coherence {
     /// Builds the reply to a LOOKUP that has found an inode. It consumes the reference to the inode, even if it fails.
     pub async fn lookup_reply(
         &self,
+        requester: &Requester,
         name: DentryKey<'_>,
         attr: Attr,
         (ticket, began): (Ticket, CacheTime),
     ) -> Result<LookupResult, Errno> {
-        let Some(cache) = self.shared() else { return Ok(LookupResult::Entry(self.entry(attr, ticket, FOREVER))) };
-        let decision = cache.decide_lookup(name, &attr, began).await;
+        let Some(cache) = self.shared() else {
+            return Ok(LookupResult::Entry(self.entry(requester, attr, ticket, FOREVER)));
+        };
+        let decision = cache.decide_lookup(requester, name, &attr, began).await;
         if decision != LookupDecision::Show {
             self.fs.forget(attr.ino, 1);
             self.invalidate_attributes(name.0);
@@ -182,11 +205,14 @@ impl Coherence {
                 Err(Errno::STALE)
             };
         }
-        cache.await_barriers(&self.fs, &attr, ticket, true).await.inspect_err(|_| self.fs.forget(attr.ino, 1))?;
+        cache
+            .await_barriers(requester, &self.fs, &attr, ticket, true)
+            .await
+            .inspect_err(|_| self.fs.forget(attr.ino, 1))?;
         cache.yield_to_barrier(self.node_of(attr.ino)).await;
-        let mut entry = self.found_entry(attr, ticket);
+        let mut entry = self.found_entry(requester, attr, ticket);
         cache.update_location(name, &entry).await;
-        self.set_dentry_timeout(name, &mut entry, ticket, false);
+        self.set_dentry_timeout(requester, name, &mut entry, ticket, false);
         if entry.valid.is_zero() {
             cache.table.lock().note_zero_timeout(name);
         }
@@ -194,18 +220,18 @@ impl Coherence {
     }
 
     /// Builds the reply to a LOOKUP that has found nothing.
-    pub fn negative_reply(&self, name: DentryKey<'_>, ticket: Ticket) -> LookupResult {
+    pub fn negative_reply(&self, requester: &Requester, name: DentryKey<'_>, ticket: Ticket) -> LookupResult {
         if let Some(cache) = self.shared() {
-            cache.table.lock().note_missing(requester::thread(), name, cache.now());
+            cache.table.lock().note_missing(requester.thread, name, cache.now());
         }
-        LookupResult::Nothing { valid: self.dentry_timeout(name, None, ticket) }
+        LookupResult::Nothing { valid: self.dentry_timeout(requester, name, None, ticket) }
     }
 
     /// Builds the reply for a new inode.
-    pub async fn create_reply(&self, name: DentryKey<'_>, attr: Attr, ticket: Ticket) -> Entry {
-        let entry = self.entry(attr, ticket, SHORT);
+    pub async fn create_reply(&self, requester: &Requester, name: DentryKey<'_>, attr: Attr, ticket: Ticket) -> Entry {
+        let entry = self.entry(requester, attr, ticket, SHORT);
         if let Some(cache) = self.shared() {
-            cache.note_created(entry.node, &attr);
+            cache.note_created(requester, entry.node, &attr);
             cache.update_location(name, &entry).await;
         }
         entry
@@ -220,6 +246,7 @@ impl Coherence {
     /// Passes one entry of a READDIRPLUS to `add`, and returns its result. It consumes the reference to the inode.
     pub fn add_readdirplus_entry(
         &self,
+        requester: &Requester,
         parent: FuseNodeId,
         (name, attr): (&DirEntry, Attr),
         ticket: Ticket,
@@ -234,8 +261,8 @@ impl Coherence {
             }
             return add(&Entry::omitted(attr));
         }
-        let mut entry = self.found_entry(attr, ticket);
-        self.set_dentry_timeout((parent, &name.name), &mut entry, ticket, true);
+        let mut entry = self.found_entry(requester, attr, ticket);
+        self.set_dentry_timeout(requester, (parent, &name.name), &mut entry, ticket, true);
         if let Some(cache) = directory {
             cache.table.lock().note_readdirplus(node, parent, &name.name);
         }

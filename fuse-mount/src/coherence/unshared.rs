@@ -6,8 +6,8 @@ use std::ops::Range;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use fuse::requester::{self, AccessMode};
-use fuse::{FuseNodeId, Opened};
+use fuse::requester::AccessMode;
+use fuse::{FuseNodeId, Opened, Requester};
 use parking_lot::Mutex;
 
 use super::cache::CacheMode;
@@ -62,8 +62,8 @@ impl Unshared {
     }
 
     /// Counts an open. If it could overtake an invalidation in progress, its reply has the kernel drop the pages.
-    pub(super) fn open(&self, node: FuseNodeId) -> Opened {
-        let can_map = matches!(requester::intent().access, AccessMode::ReadWrite | AccessMode::ReadAppend);
+    pub(super) fn open(&self, requester: &Requester, node: FuseNodeId) -> Opened {
+        let can_map = matches!(requester.intent.access, AccessMode::ReadWrite | AccessMode::ReadAppend);
         if can_map {
             *self.mappers.lock().entry(node).or_default() += 1;
         }

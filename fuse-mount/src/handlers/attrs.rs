@@ -2,32 +2,44 @@
 
 use fs_core::error::FsError;
 use fs_core::types::attr::{Attr, SetAttr};
-use fuse::{Attributes, Errno, FuseNodeId, Process};
+use fuse::{Attributes, Errno, FuseNodeId, Process, Requester};
 
 use super::{Handlers, to_errno};
 
 #[allow(clippy::missing_errors_doc)] // Each returns the errno of the failed operation.
 impl Handlers {
     /// GETATTR.
-    pub async fn getattr(&self, node: FuseNodeId) -> Result<Attributes, Errno> {
-        self.coherence.getattr(node, self.inode(node)?).await
+    pub async fn getattr(&self, requester: &Requester, node: FuseNodeId) -> Result<Attributes, Errno> {
+        self.coherence.getattr(requester, node, self.inode(node)?).await
     }
 
     /// SETATTR.
-    pub async fn setattr(&self, node: FuseNodeId, change: &SetAttr, process: Process) -> Result<Attributes, Errno> {
+    pub async fn setattr(
+        &self,
+        requester: &Requester,
+        node: FuseNodeId,
+        change: &SetAttr,
+        process: Process,
+    ) -> Result<Attributes, Errno> {
         let _lock = self.coherence.hold_inode_lock(node);
-        let mut replacement = self.coherence.replace_attributes(node);
+        let mut replacement = self.coherence.replace_attributes(requester, node);
         if change.size_bytes.is_some() {
             replacement.mark_truncation().await;
         }
-        let attr = self.change_attributes(node, change, process).await?;
+        let attr = self.change_attributes(requester, node, change, process).await?;
         if let Some(size) = change.size_bytes {
             self.coherence.after_truncation(node, size).await;
         }
-        Ok(replacement.into_attributes(attr))
+        Ok(replacement.into_attributes(requester, attr))
     }
 
-    async fn change_attributes(&self, node: FuseNodeId, change: &SetAttr, mut process: Process) -> Result<Attr, Errno> {
+    async fn change_attributes(
+        &self,
+        requester: &Requester,
+        node: FuseNodeId,
+        change: &SetAttr,
+        mut process: Process,
+    ) -> Result<Attr, Errno> {
         let ino = self.inode(node)?;
         let mut change = *change;
         if self.coherence.is_kernel_truncation(node, &change, process).await? {
@@ -43,7 +55,7 @@ impl Handlers {
                 Err(FsError::NotOwner(owner)) => match process.identified() {
                     Some(identified) => process = identified,
                     None => {
-                        self.coherence.check_owner(node, process, owner).await?;
+                        self.coherence.check_owner(requester, node, process, owner).await?;
                         change.counts_as = Some(owner);
                     }
                 },

@@ -2,7 +2,7 @@
 
 use fs_core::fs::ReadData;
 use fs_core::types::attr::{Caller, OpenFlags, SeekTarget, WriteFlags};
-use fuse::{Errno, FuseNodeId, Opened, Process, Reader};
+use fuse::{Errno, FuseNodeId, Opened, Process, Reader, Requester};
 
 use super::{Handlers, to_errno};
 use crate::coherence::ALL;
@@ -10,24 +10,32 @@ use crate::coherence::ALL;
 #[allow(clippy::missing_errors_doc)] // Each returns the errno of the failed operation.
 impl Handlers {
     /// OPEN.
-    pub async fn open(&self, node: FuseNodeId, flags: OpenFlags, caller: Caller) -> Result<Opened, Errno> {
-        self.coherence.open(self.inode(node)?, flags, caller).await
+    pub async fn open(
+        &self,
+        requester: &Requester,
+        node: FuseNodeId,
+        flags: OpenFlags,
+        caller: Caller,
+    ) -> Result<Opened, Errno> {
+        self.coherence.open(requester, self.inode(node)?, flags, caller).await
     }
 
     /// READ.
     pub async fn read(
         &self,
+        requester: &Requester,
         node: FuseNodeId,
         offset_bytes: u64,
         len_bytes: u32,
         reader: Reader,
     ) -> Result<ReadData, Errno> {
-        self.coherence.read(self.inode(node)?, offset_bytes, len_bytes, reader).await
+        self.coherence.read(requester, self.inode(node)?, offset_bytes, len_bytes, reader).await
     }
 
     /// WRITE. Returns the number of bytes written.
     pub async fn write(
         &self,
+        requester: &Requester,
         node: FuseNodeId,
         offset_bytes: u64,
         data: Vec<u8>,
@@ -38,7 +46,7 @@ impl Handlers {
         if flags.from_cache && self.file_locks.as_ref().is_some_and(|locks| locks.has_lock(node)) {
             self.fs.mark_shared_memory(ino);
         }
-        self.coherence.write(ino, (offset_bytes, data), flags, process).await
+        self.coherence.write(requester, ino, (offset_bytes, data), flags, process).await
     }
 
     /// LSEEK for data or a hole.

@@ -2,7 +2,7 @@
 
 use fs_core::error::FsError;
 use fs_core::types::attr::{Attr, DirEntry};
-use fuse::{Entry, Errno, FuseNodeId, requester};
+use fuse::{Entry, Errno, FuseNodeId, Requester};
 
 use super::{Handlers, to_errno};
 
@@ -11,6 +11,7 @@ impl Handlers {
     /// READDIR. Passes the entries after cookie `after` to `add`, until that returns false.
     pub async fn readdir(
         &self,
+        requester: &Requester,
         node: FuseNodeId,
         after: u64,
         add: &mut (dyn FnMut(&DirEntry) -> bool + Send),
@@ -21,7 +22,7 @@ impl Handlers {
             has_entries |= is_added;
             is_added
         };
-        match self.fs.readdir_with(self.inode(node)?, after, requester::atime(), &mut note).await {
+        match self.fs.readdir_with(self.inode(node)?, after, requester.atime(), &mut note).await {
             // Return the entries so far; the next request meets the error again. After a withdrawal or eviction, even
             // those entries are unreliable.
             Err(error) if has_entries && !matches!(error, FsError::Withdrawn) => {
@@ -35,6 +36,7 @@ impl Handlers {
     /// READDIRPLUS. As `readdir`, with attributes. `add` accepts no more than `count_max` entries.
     pub async fn readdirplus(
         &self,
+        requester: &Requester,
         node: FuseNodeId,
         after: u64,
         count_max: usize,
@@ -44,7 +46,7 @@ impl Handlers {
         let ticket = self.coherence.ticket();
         if (self.is_degraded)() {
             // A readdir must not wait for an inode whose glock a failed node holds.
-            return self.readdir_without_attributes(node, after, add).await;
+            return self.readdir_without_attributes(requester, node, after, add).await;
         }
         let mut found: Vec<(DirEntry, Attr, bool)> = Vec::new();
         let mut gather = |dir_entry: &DirEntry, attr: &Attr, has_attr: bool| {
@@ -54,9 +56,11 @@ impl Handlers {
             }
             fits
         };
-        match self.fs.readdirplus_or_names(ino, after, requester::atime(), &mut gather).await {
+        match self.fs.readdirplus_or_names(ino, after, requester.atime(), &mut gather).await {
             // An unreadable dinode must not hide the other entries.
-            Err(error) if error.is_unreadable() => return self.readdir_without_attributes(node, after, add).await,
+            Err(error) if error.is_unreadable() => {
+                return self.readdir_without_attributes(requester, node, after, add).await;
+            }
             listed => listed.map_err(to_errno)?,
         }
         for (_, attr, has_attr) in &found {
@@ -68,7 +72,7 @@ impl Handlers {
         for (dir_entry, attr, has_attr) in found {
             let mut add = |entry: &Entry| fits && add(&dir_entry, entry);
             fits = if has_attr {
-                self.coherence.add_readdirplus_entry(node, (&dir_entry, attr), ticket, add)
+                self.coherence.add_readdirplus_entry(requester, node, (&dir_entry, attr), ticket, add)
             } else {
                 add(&Entry::omitted(attr))
             };
@@ -78,11 +82,12 @@ impl Handlers {
 
     async fn readdir_without_attributes(
         &self,
+        requester: &Requester,
         node: FuseNodeId,
         after: u64,
         add: &mut (dyn FnMut(&DirEntry, &Entry) -> bool + Send),
     ) -> Result<(), Errno> {
         let omitted = Entry::omitted(self.fs.getattr(self.inode(node)?).await.map_err(to_errno)?);
-        self.readdir(node, after, &mut |dir_entry| add(dir_entry, &omitted)).await
+        self.readdir(requester, node, after, &mut |dir_entry| add(dir_entry, &omitted)).await
     }
 }

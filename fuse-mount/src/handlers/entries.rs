@@ -4,7 +4,7 @@ use fs_core::error::FsError;
 use fs_core::fs::OpFuture;
 use fs_core::ops::rename::EntryLocation;
 use fs_core::types::attr::{Attr, Caller, FileKind, OpenFlags, RenameMode};
-use fuse::{Entry, Errno, FuseNodeId, LookupResult, NO_NAME, Opened};
+use fuse::{Entry, Errno, FuseNodeId, LookupResult, NO_NAME, Opened, Requester};
 
 use super::{Handlers, to_errno};
 
@@ -15,12 +15,12 @@ const S_IFMT: u32 = 0o170_000;
 #[allow(clippy::missing_errors_doc)] // Each returns the errno of the failed operation.
 impl Handlers {
     /// LOOKUP. The name `.` asks for `parent` itself, when the kernel has only a file handle for it.
-    pub async fn lookup(&self, parent: FuseNodeId, name: &[u8]) -> Result<LookupResult, Errno> {
+    pub async fn lookup(&self, requester: &Requester, parent: FuseNodeId, name: &[u8]) -> Result<LookupResult, Errno> {
         // Refused without taking a glock: no directory has a name as long as `NO_NAME`.
         if name.len() >= NO_NAME.len() {
             return Err(to_errno(FsError::NameTooLong));
         }
-        if let Some(reply) = self.coherence.forced_lookup_reply(name) {
+        if let Some(reply) = self.coherence.forced_lookup_reply(requester, name) {
             return reply.map(LookupResult::Entry);
         }
         let start @ (ticket, _) = self.coherence.begin_lookup().await;
@@ -30,8 +30,8 @@ impl Handlers {
                 self.fs.forget(attr.ino, 1);
                 Err(Errno::STALE)
             }
-            Ok(attr) => self.coherence.lookup_reply((parent, name), attr, start).await,
-            Err(FsError::NotFound) => Ok(self.coherence.negative_reply((parent, name), ticket)),
+            Ok(attr) => self.coherence.lookup_reply(requester, (parent, name), attr, start).await,
+            Err(FsError::NotFound) => Ok(self.coherence.negative_reply(requester, (parent, name), ticket)),
             Err(error) => Err(to_errno(error)),
         }
     }
@@ -42,32 +42,40 @@ impl Handlers {
     }
 
     /// Runs an operation that creates an inode as `name`.
-    async fn create_entry(&self, name: (FuseNodeId, &[u8]), operation: OpFuture<'_, Attr>) -> Result<Entry, FsError> {
+    async fn create_entry(
+        &self,
+        requester: &Requester,
+        name: (FuseNodeId, &[u8]),
+        operation: OpFuture<'_, Attr>,
+    ) -> Result<Entry, FsError> {
         let ticket = self.coherence.ticket();
-        let change = self.coherence.begin_change([name]);
+        let change = self.coherence.begin_change(requester, [name]);
         let attr = operation.await?;
         change.succeeded();
-        Ok(self.coherence.create_reply(name, attr, ticket).await)
+        Ok(self.coherence.create_reply(requester, name, attr, ticket).await)
     }
 
     /// MKNOD.
     pub async fn mknod(
         &self,
+        requester: &Requester,
         parent: FuseNodeId,
         name: &[u8],
         mode: u32,
         rdev: (u32, u32),
         caller: Caller,
     ) -> Result<Entry, Errno> {
-        self.create_entry((parent, name), self.fs.mknod(self.inode(parent)?, name, mode, rdev, caller))
+        self.create_entry(requester, (parent, name), self.fs.mknod(self.inode(parent)?, name, mode, rdev, caller))
             .await
             .map_err(to_errno)
     }
 
     /// CREATE. Creates a regular file and opens it. Unless `exclusive`, it opens the file that a peer has created
     /// meanwhile.
+    #[allow(clippy::too_many_arguments)] // Those of the request.
     pub async fn create(
         &self,
+        requester: &Requester,
         parent: FuseNodeId,
         name: &[u8],
         mode: u32,
@@ -79,7 +87,7 @@ impl Handlers {
         let mode = S_IFREG | (mode & !S_IFMT);
         let is_temporary = exclusive || self.coherence.is_recreated(parent, name);
         let ticket = self.coherence.ticket();
-        let change = self.coherence.begin_change([(parent, name)]);
+        let change = self.coherence.begin_change(requester, [(parent, name)]);
         let (attr, is_new) = if exclusive {
             (self.fs.mknod(dir, name, mode, (0, 0), caller).await.map_err(to_errno)?, true)
         } else {
@@ -87,32 +95,39 @@ impl Handlers {
         };
         if !is_new {
             drop(change);
-            return self.open_existing(attr, flags, caller).await;
+            return self.open_existing(requester, attr, flags, caller).await;
         }
         change.succeeded();
-        let entry = self.coherence.create_reply((parent, name), attr, ticket).await;
-        Ok((entry, self.coherence.open_new(entry.node, flags, is_temporary).await))
+        let entry = self.coherence.create_reply(requester, (parent, name), attr, ticket).await;
+        Ok((entry, self.coherence.open_new(requester, entry.node, flags, is_temporary).await))
     }
 
     /// Serves a CREATE of a file that a peer has created since the kernel's lookup. The kernel treats the file as new
     /// and checks neither type nor permissions, so only a regular file that the caller may certainly use is opened.
-    async fn open_existing(&self, found: Attr, flags: OpenFlags, caller: Caller) -> Result<(Entry, Opened), Errno> {
+    async fn open_existing(
+        &self,
+        requester: &Requester,
+        found: Attr,
+        flags: OpenFlags,
+        caller: Caller,
+    ) -> Result<(Entry, Opened), Errno> {
         let is_permitted = caller.uid == 0 || (found.uid == caller.uid && found.permissions & 0o600 == 0o600);
         let opened = match found.kind {
-            FileKind::Regular if is_permitted => self.coherence.open_existing(&found, flags, caller).await,
+            FileKind::Regular if is_permitted => self.coherence.open_existing(requester, &found, flags, caller).await,
             // After ESTALE the kernel repeats the lookup, and makes its own checks.
             _ => Err(Errno::STALE),
         };
         let opened = opened.inspect_err(|_| self.fs.forget(found.ino, 1))?;
         // The open may have truncated the file.
-        let replacement = self.coherence.replace_attributes(FuseNodeId(found.ino.get()));
+        let replacement = self.coherence.replace_attributes(requester, FuseNodeId(found.ino.get()));
         let attr = self.fs.getattr(found.ino).await.unwrap_or(found);
-        Ok((replacement.into_entry(attr), opened))
+        Ok((replacement.into_entry(requester, attr), opened))
     }
 
     /// TMPFILE. Creates an unlinked regular file, and opens it.
     pub async fn tmpfile(
         &self,
+        requester: &Requester,
         parent: FuseNodeId,
         mode: u32,
         flags: OpenFlags,
@@ -120,25 +135,33 @@ impl Handlers {
     ) -> Result<(Entry, Opened), Errno> {
         let ticket = self.coherence.ticket();
         let attr = self.fs.tmpfile(self.inode(parent)?, mode, caller).await.map_err(to_errno)?;
-        let entry = self.coherence.create_reply((parent, b""), attr, ticket).await;
-        Ok((entry, self.coherence.open_new(entry.node, flags, true).await))
+        let entry = self.coherence.create_reply(requester, (parent, b""), attr, ticket).await;
+        Ok((entry, self.coherence.open_new(requester, entry.node, flags, true).await))
     }
 
     /// MKDIR.
-    pub async fn mkdir(&self, parent: FuseNodeId, name: &[u8], mode: u32, caller: Caller) -> Result<Entry, Errno> {
+    pub async fn mkdir(
+        &self,
+        requester: &Requester,
+        parent: FuseNodeId,
+        name: &[u8],
+        mode: u32,
+        caller: Caller,
+    ) -> Result<Entry, Errno> {
         let operation = self.fs.mkdir(self.inode(parent)?, name, mode & 0o7777, caller);
-        self.create_entry((parent, name), operation).await.map_err(to_errno)
+        self.create_entry(requester, (parent, name), operation).await.map_err(to_errno)
     }
 
     /// SYMLINK.
     pub async fn symlink(
         &self,
+        requester: &Requester,
         parent: FuseNodeId,
         name: &[u8],
         target: &[u8],
         caller: Caller,
     ) -> Result<Entry, Errno> {
-        self.create_entry((parent, name), self.fs.symlink(self.inode(parent)?, name, target, caller))
+        self.create_entry(requester, (parent, name), self.fs.symlink(self.inode(parent)?, name, target, caller))
             .await
             .map_err(to_errno)
     }
@@ -146,30 +169,31 @@ impl Handlers {
     /// LINK.
     pub async fn link(
         &self,
+        requester: &Requester,
         node: FuseNodeId,
         parent: FuseNodeId,
         name: &[u8],
         caller: Caller,
     ) -> Result<Entry, Errno> {
-        let replacement = self.coherence.replace_attributes(node);
-        let change = self.coherence.begin_change([(parent, name)]);
+        let replacement = self.coherence.replace_attributes(requester, node);
+        let change = self.coherence.begin_change(requester, [(parent, name)]);
         let linked = self.fs.link(self.inode(node)?, self.inode(parent)?, name, caller).await.map_err(to_errno)?;
         self.coherence.await_tail(node).await.inspect_err(|_| self.fs.forget(linked.ino, 1))?;
         change.succeeded();
-        Ok(replacement.into_entry(linked))
+        Ok(replacement.into_entry(requester, linked))
     }
 
     /// UNLINK.
-    pub async fn unlink(&self, parent: FuseNodeId, name: &[u8]) -> Result<(), Errno> {
-        let change = self.coherence.begin_change([(parent, name)]);
+    pub async fn unlink(&self, requester: &Requester, parent: FuseNodeId, name: &[u8]) -> Result<(), Errno> {
+        let change = self.coherence.begin_change(requester, [(parent, name)]);
         self.fs.unlink(self.inode(parent)?, name).await.map_err(to_errno)?;
         change.unlinked();
         Ok(())
     }
 
     /// RMDIR.
-    pub async fn rmdir(&self, parent: FuseNodeId, name: &[u8]) -> Result<(), Errno> {
-        let change = self.coherence.begin_change([(parent, name)]);
+    pub async fn rmdir(&self, requester: &Requester, parent: FuseNodeId, name: &[u8]) -> Result<(), Errno> {
+        let change = self.coherence.begin_change(requester, [(parent, name)]);
         self.fs.rmdir(self.inode(parent)?, name).await.map_err(to_errno)?;
         change.removed_directory();
         Ok(())
@@ -178,17 +202,19 @@ impl Handlers {
     /// RENAME and RENAME2. `source` and `target` are each a directory and a name.
     pub async fn rename(
         &self,
+        requester: &Requester,
         source: (FuseNodeId, &[u8]),
         target: (FuseNodeId, &[u8]),
         mode: RenameMode,
         caller: Caller,
     ) -> Result<(), Errno> {
-        self.rename_entry(source, target, (mode, false), caller).await
+        self.rename_entry(requester, source, target, (mode, false), caller).await
     }
 
     /// As `rename`. With `whiteout`, a whiteout replaces the source entry.
     pub(super) async fn rename_entry(
         &self,
+        requester: &Requester,
         source: (FuseNodeId, &[u8]),
         target: (FuseNodeId, &[u8]),
         (mode, whiteout): (RenameMode, bool),
@@ -196,7 +222,7 @@ impl Handlers {
     ) -> Result<(), Errno> {
         let from = self.inode(source.0)?;
         let to = self.inode(target.0)?;
-        let change = self.coherence.begin_change([source, target]);
+        let change = self.coherence.begin_change(requester, [source, target]);
         let renamed = if whiteout {
             let from = EntryLocation { dir: from, name: source.1 };
             let to = EntryLocation { dir: to, name: target.1 };

@@ -10,7 +10,7 @@ use fs_core::types::attr::{
 };
 use fuse::{
     AdvisoryLock, Attributes, Entry, Errno, FuseNodeId, Interruption, Ioctl, IoctlCaller, IoctlReply, LookupResult,
-    Notifier, Opened, Process, Reader, Service, StatfsReply,
+    Notifier, Opened, Process, Reader, Requester, Service, StatfsReply,
 };
 
 use super::{Handlers, to_errno};
@@ -56,16 +56,22 @@ impl Service for Handlers {
         Self::forget(self, node, count);
     }
 
-    async fn lookup(&self, parent: FuseNodeId, name: &[u8]) -> Result<LookupResult, Errno> {
-        Self::lookup(self, parent, name).await
+    async fn lookup(&self, requester: &Requester, parent: FuseNodeId, name: &[u8]) -> Result<LookupResult, Errno> {
+        Self::lookup(self, requester, parent, name).await
     }
 
-    async fn getattr(&self, node: FuseNodeId) -> Result<Attributes, Errno> {
-        Self::getattr(self, node).await
+    async fn getattr(&self, requester: &Requester, node: FuseNodeId) -> Result<Attributes, Errno> {
+        Self::getattr(self, requester, node).await
     }
 
-    async fn setattr(&self, node: FuseNodeId, change: &SetAttr, process: Process) -> Result<Attributes, Errno> {
-        Self::setattr(self, node, change, process).await
+    async fn setattr(
+        &self,
+        requester: &Requester,
+        node: FuseNodeId,
+        change: &SetAttr,
+        process: Process,
+    ) -> Result<Attributes, Errno> {
+        Self::setattr(self, requester, node, change, process).await
     }
 
     async fn readlink(&self, node: FuseNodeId) -> Result<Vec<u8>, Errno> {
@@ -74,17 +80,19 @@ impl Service for Handlers {
 
     async fn mknod(
         &self,
+        requester: &Requester,
         parent: FuseNodeId,
         name: &[u8],
         mode: u32,
         rdev: (u32, u32),
         caller: Caller,
     ) -> Result<Entry, Errno> {
-        Self::mknod(self, parent, name, mode, rdev, caller).await
+        Self::mknod(self, requester, parent, name, mode, rdev, caller).await
     }
 
     async fn create(
         &self,
+        requester: &Requester,
         parent: FuseNodeId,
         name: &[u8],
         mode: u32,
@@ -92,82 +100,114 @@ impl Service for Handlers {
         flags: OpenFlags,
         caller: Caller,
     ) -> Result<(Entry, Opened), Errno> {
-        Self::create(self, parent, name, mode, exclusive, flags, caller).await
+        Self::create(self, requester, parent, name, mode, exclusive, flags, caller).await
     }
 
-    async fn mkdir(&self, parent: FuseNodeId, name: &[u8], mode: u32, caller: Caller) -> Result<Entry, Errno> {
-        Self::mkdir(self, parent, name, mode, caller).await
+    async fn mkdir(
+        &self,
+        requester: &Requester,
+        parent: FuseNodeId,
+        name: &[u8],
+        mode: u32,
+        caller: Caller,
+    ) -> Result<Entry, Errno> {
+        Self::mkdir(self, requester, parent, name, mode, caller).await
     }
 
-    async fn symlink(&self, parent: FuseNodeId, name: &[u8], target: &[u8], caller: Caller) -> Result<Entry, Errno> {
-        Self::symlink(self, parent, name, target, caller).await
+    async fn symlink(
+        &self,
+        requester: &Requester,
+        parent: FuseNodeId,
+        name: &[u8],
+        target: &[u8],
+        caller: Caller,
+    ) -> Result<Entry, Errno> {
+        Self::symlink(self, requester, parent, name, target, caller).await
     }
 
-    async fn link(&self, node: FuseNodeId, parent: FuseNodeId, name: &[u8], caller: Caller) -> Result<Entry, Errno> {
-        Self::link(self, node, parent, name, caller).await
+    async fn link(
+        &self,
+        requester: &Requester,
+        node: FuseNodeId,
+        parent: FuseNodeId,
+        name: &[u8],
+        caller: Caller,
+    ) -> Result<Entry, Errno> {
+        Self::link(self, requester, node, parent, name, caller).await
     }
 
-    async fn unlink(&self, parent: FuseNodeId, name: &[u8]) -> Result<(), Errno> {
-        Self::unlink(self, parent, name).await
+    async fn unlink(&self, requester: &Requester, parent: FuseNodeId, name: &[u8]) -> Result<(), Errno> {
+        Self::unlink(self, requester, parent, name).await
     }
 
-    async fn rmdir(&self, parent: FuseNodeId, name: &[u8]) -> Result<(), Errno> {
-        Self::rmdir(self, parent, name).await
+    async fn rmdir(&self, requester: &Requester, parent: FuseNodeId, name: &[u8]) -> Result<(), Errno> {
+        Self::rmdir(self, requester, parent, name).await
     }
 
     async fn rename(
         &self,
+        requester: &Requester,
         source: (FuseNodeId, &[u8]),
         target: (FuseNodeId, &[u8]),
         mode: RenameMode,
         caller: Caller,
     ) -> Result<(), Errno> {
-        Self::rename(self, source, target, mode, caller).await
+        Self::rename(self, requester, source, target, mode, caller).await
     }
 
     async fn rename_with_whiteout(
         &self,
+        requester: &Requester,
         source: (FuseNodeId, &[u8]),
         target: (FuseNodeId, &[u8]),
         mode: RenameMode,
         caller: Caller,
     ) -> Result<(), Errno> {
-        self.rename_entry(source, target, (mode, true), caller).await
+        self.rename_entry(requester, source, target, (mode, true), caller).await
     }
 
     async fn tmpfile(
         &self,
+        requester: &Requester,
         parent: FuseNodeId,
         mode: u32,
         flags: OpenFlags,
         caller: Caller,
     ) -> Result<(Entry, Opened), Errno> {
-        Self::tmpfile(self, parent, mode, flags, caller).await
+        Self::tmpfile(self, requester, parent, mode, flags, caller).await
     }
 
-    async fn open(&self, node: FuseNodeId, flags: OpenFlags, caller: Caller) -> Result<Opened, Errno> {
-        Self::open(self, node, flags, caller).await
+    async fn open(
+        &self,
+        requester: &Requester,
+        node: FuseNodeId,
+        flags: OpenFlags,
+        caller: Caller,
+    ) -> Result<Opened, Errno> {
+        Self::open(self, requester, node, flags, caller).await
     }
 
     async fn read(
         &self,
+        requester: &Requester,
         node: FuseNodeId,
         offset_bytes: u64,
         len_bytes: u32,
         reader: Reader,
     ) -> Result<ReadData, Errno> {
-        Self::read(self, node, offset_bytes, len_bytes, reader).await
+        Self::read(self, requester, node, offset_bytes, len_bytes, reader).await
     }
 
     async fn write(
         &self,
+        requester: &Requester,
         node: FuseNodeId,
         offset_bytes: u64,
         data: Vec<u8>,
         flags: WriteFlags,
         process: Process,
     ) -> Result<u32, Errno> {
-        Self::write(self, node, offset_bytes, data, flags, process).await
+        Self::write(self, requester, node, offset_bytes, data, flags, process).await
     }
 
     async fn seek(&self, node: FuseNodeId, offset_bytes: i64, target: SeekTarget) -> Result<i64, Errno> {
@@ -188,21 +228,23 @@ impl Service for Handlers {
 
     async fn readdir(
         &self,
+        requester: &Requester,
         node: FuseNodeId,
         after: u64,
         add: &mut (dyn FnMut(&DirEntry) -> bool + Send),
     ) -> Result<(), Errno> {
-        Self::readdir(self, node, after, add).await
+        Self::readdir(self, requester, node, after, add).await
     }
 
     async fn readdirplus(
         &self,
+        requester: &Requester,
         node: FuseNodeId,
         after: u64,
         count_max: usize,
         add: &mut (dyn FnMut(&DirEntry, &Entry) -> bool + Send),
     ) -> Result<(), Errno> {
-        Self::readdirplus(self, node, after, count_max, add).await
+        Self::readdirplus(self, requester, node, after, count_max, add).await
     }
 
     async fn bmap(&self, node: FuseNodeId, offset_bytes: u64) -> Result<Option<u64>, Errno> {
@@ -222,29 +264,37 @@ impl Service for Handlers {
 
     async fn setxattr(
         &self,
+        requester: &Requester,
         node: FuseNodeId,
         name: &[u8],
         value: &[u8],
         how: &SetXattr,
         process: Process,
     ) -> Result<(), Errno> {
-        Self::setxattr(self, node, name, value, how, process).await
+        Self::setxattr(self, requester, node, name, value, how, process).await
     }
 
-    async fn getxattr(&self, node: FuseNodeId, name: &[u8]) -> Result<Vec<u8>, Errno> {
-        Self::getxattr(self, node, name).await
+    async fn getxattr(&self, requester: &Requester, node: FuseNodeId, name: &[u8]) -> Result<Vec<u8>, Errno> {
+        Self::getxattr(self, requester, node, name).await
     }
 
     async fn listxattr(&self, node: FuseNodeId, caller: Caller) -> Result<Vec<u8>, Errno> {
         Self::listxattr(self, node, caller).await
     }
 
-    async fn removexattr(&self, node: FuseNodeId, name: &[u8], process: Process) -> Result<(), Errno> {
-        Self::removexattr(self, node, name, process).await
+    async fn removexattr(
+        &self,
+        requester: &Requester,
+        node: FuseNodeId,
+        name: &[u8],
+        process: Process,
+    ) -> Result<(), Errno> {
+        Self::removexattr(self, requester, node, name, process).await
     }
 
     async fn fallocate(
         &self,
+        requester: &Requester,
         node: FuseNodeId,
         offset_bytes: u64,
         len_bytes: u64,
@@ -252,18 +302,19 @@ impl Service for Handlers {
         caller: Caller,
         interruption: Interruption,
     ) -> Result<(), Errno> {
-        Self::fallocate(self, node, offset_bytes, len_bytes, how, caller, interruption).await
+        Self::fallocate(self, requester, node, offset_bytes, len_bytes, how, caller, interruption).await
     }
 
     async fn copy_file_range(
         &self,
+        requester: &Requester,
         source: (FuseNodeId, u64),
         target: (FuseNodeId, u64),
         len_bytes: u64,
         caller: Caller,
         interruption: Interruption,
     ) -> Result<u64, Errno> {
-        Self::copy_file_range(self, source, target, len_bytes, caller, interruption).await
+        Self::copy_file_range(self, requester, source, target, len_bytes, caller, interruption).await
     }
 
     async fn ioctl(
@@ -291,13 +342,15 @@ impl Service for Handlers {
 
     async fn setlk(
         &self,
+        requester: &Requester,
         node: FuseNodeId,
         handle: u64,
         lock: AdvisoryLock,
         wait: Option<Interruption>,
     ) -> Result<(), Errno> {
-        let refresh =
-            || async move { self.coherence.on_file_lock_granted((node, self.inode(node)?), handle, lock.kind).await };
+        let refresh = || async move {
+            self.coherence.on_file_lock_granted(requester, (node, self.inode(node)?), handle, lock.kind).await
+        };
         let locks = self.file_locks()?;
         locks.set_for_process(node, handle, lock, wait, refresh).await?;
         locks.witness.record_use(node, lock);

@@ -2,7 +2,7 @@
 
 use fs_core::ops::copy::FilePosition;
 use fs_core::types::attr::{Allocation, Caller};
-use fuse::{Errno, FuseNodeId, Interruption};
+use fuse::{Errno, FuseNodeId, Interruption, Requester};
 
 use super::{Handlers, to_errno};
 
@@ -13,8 +13,10 @@ const SHARED_COPY_MAX_BYTES: u64 = 64 << 20;
 #[allow(clippy::missing_errors_doc)] // Each returns the errno of the failed operation.
 impl Handlers {
     /// FALLOCATE.
+    #[allow(clippy::too_many_arguments)] // Those of the request.
     pub async fn fallocate(
         &self,
+        requester: &Requester,
         node: FuseNodeId,
         offset_bytes: u64,
         len_bytes: u64,
@@ -24,7 +26,7 @@ impl Handlers {
     ) -> Result<(), Errno> {
         let should_continue = move || !interruption.is_final();
         let end = offset_bytes.saturating_add(len_bytes);
-        let _overwrite = self.coherence.begin_overwrite(node, end, Some(offset_bytes..end)).await;
+        let _overwrite = self.coherence.begin_overwrite(requester, node, end, Some(offset_bytes..end)).await;
         let done = self.fs.fallocate(self.inode(node)?, offset_bytes, len_bytes, how, caller, &should_continue).await;
         if done.is_err() {
             // The operation may have been partly done, but the kernel assumes that nothing has changed.
@@ -36,6 +38,7 @@ impl Handlers {
     /// COPY_FILE_RANGE. `source` and `target` are each an inode and an offset. Returns the number of bytes copied.
     pub async fn copy_file_range(
         &self,
+        requester: &Requester,
         source: (FuseNodeId, u64),
         target: (FuseNodeId, u64),
         len_bytes: u64,
@@ -47,7 +50,7 @@ impl Handlers {
         let _lock = self.coherence.hold_inode_lock(target.0);
         self.check_page_alignment(target, len_bytes).await?;
         let end = target.1.saturating_add(len_bytes);
-        let _overwrite = self.coherence.begin_overwrite(target.0, end, Some(target.1..end)).await;
+        let _overwrite = self.coherence.begin_overwrite(requester, target.0, end, Some(target.1..end)).await;
         let position = |(node, offset)| self.inode(node).map(|ino| FilePosition { ino, offset });
         let should_continue = move || !interruption.is_final();
         self.fs

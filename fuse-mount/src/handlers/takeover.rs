@@ -11,7 +11,7 @@ use cluster::id::Tick;
 use fs_core::glock::service::Name;
 use fs_core::ops::handle::Orphan;
 use fs_core::types::addr::InodeNo;
-use fuse::{Errno, FuseNodeId};
+use fuse::{Errno, FuseNodeId, Requester};
 use futures_util::future::BoxFuture;
 use node::linux::clock::now;
 use parking_lot::Mutex;
@@ -51,7 +51,7 @@ impl Handlers {
 }
 
 impl TrackedService for TrackedHandlers {
-    fn adopt(&self, inode: InheritedInode) -> BoxFuture<'_, Result<(), Errno>> {
+    fn adopt<'a>(&'a self, requester: &'a Requester, inode: InheritedInode) -> BoxFuture<'a, Result<(), Errno>> {
         Box::pin(async move {
             let ino = self.handlers.inode(inode.node)?;
             let was_open = !inode.handles.is_empty() || inode.is_open && self.handlers.coherence.omits_opens;
@@ -61,7 +61,7 @@ impl TrackedService for TrackedHandlers {
                 true => Orphan::Linkable,
                 false => Orphan::Open,
             };
-            self.handlers.coherence.adopt(ino, inode, orphan).await?;
+            self.handlers.coherence.adopt(requester, ino, inode, orphan).await?;
             if self.pinned.lock().remove(&ino) {
                 self.handlers.fs.forget(ino, 1);
             }

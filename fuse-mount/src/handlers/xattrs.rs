@@ -4,7 +4,7 @@ use std::sync::LazyLock;
 
 use fs_core::error::FsError;
 use fs_core::types::attr::{Caller, SetXattr};
-use fuse::{Errno, FuseNodeId, Process};
+use fuse::{Errno, FuseNodeId, Process, Requester};
 use service::catalog::ATTRIBUTE;
 use support::proc;
 
@@ -33,11 +33,11 @@ impl Handlers {
     }
 
     /// GETXATTR. Returns the whole value, whatever the size of the caller's buffer.
-    pub async fn getxattr(&self, node: FuseNodeId, name: &[u8]) -> Result<Vec<u8>, Errno> {
+    pub async fn getxattr(&self, requester: &Requester, node: FuseNodeId, name: &[u8]) -> Result<Vec<u8>, Errno> {
         let ino = self.inode(node)?;
         if name.starts_with(ACL_PREFIX) {
             // A probe must not wait for this glock. The kernel does not cache the error.
-            if self.coherence.serves_privileged_check(node) {
+            if self.coherence.serves_privileged_check(requester, node) {
                 return Err(Errno(libc::EACCES));
             }
             self.coherence.note_acl_read(node);
@@ -63,6 +63,7 @@ impl Handlers {
     /// SETXATTR.
     pub async fn setxattr(
         &self,
+        requester: &Requester,
         node: FuseNodeId,
         name: &[u8],
         value: &[u8],
@@ -74,7 +75,7 @@ impl Handlers {
         loop {
             match self.fs.setxattr(ino, self.stored_name(node, name)?, value, &how, process.caller).await {
                 Err(FsError::NotOwner(owner)) => {
-                    self.coherence.check_owner(node, process, owner).await?;
+                    self.coherence.check_owner(requester, node, process, owner).await?;
                     how.counts_as = Some(owner);
                 }
                 set => return set.map_err(to_errno),
@@ -83,14 +84,20 @@ impl Handlers {
     }
 
     /// REMOVEXATTR.
-    pub async fn removexattr(&self, node: FuseNodeId, name: &[u8], process: Process) -> Result<(), Errno> {
-        if self.coherence.serves_probe() {
+    pub async fn removexattr(
+        &self,
+        requester: &Requester,
+        node: FuseNodeId,
+        name: &[u8],
+        process: Process,
+    ) -> Result<(), Errno> {
+        if self.coherence.serves_probe(requester) {
             // The daemon's probe makes this call only to take the inode lock.
             return Err(Errno::OPNOTSUPP);
         }
         if name.starts_with(ACL_PREFIX) {
             // Removing an ACL needs the same ownership check as setting an empty one.
-            return self.setxattr(node, name, &[], &SetXattr::default(), process).await;
+            return self.setxattr(requester, node, name, &[], &SetXattr::default(), process).await;
         }
         self.fs.removexattr(self.inode(node)?, self.stored_name(node, name)?).await.map_err(to_errno)
     }

@@ -4,7 +4,7 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use fuse::{AdvisoryLock, Errno, FuseNodeId};
+use fuse::{AdvisoryLock, Errno, FuseNodeId, Requester};
 use futures_util::future::BoxFuture;
 use node::runtime::platform::Clock;
 use serde::{Deserialize, Serialize};
@@ -123,7 +123,7 @@ pub trait PeerLosses: Send + Sync {
 pub trait TrackedService: Send + Sync {
     /// *Adopts* an inherited inode: verifies it, takes one reference to it and registers its handles. Called before the
     /// first request that uses the inode. Fails with ESTALE if the file is gone.
-    fn adopt(&self, inode: InheritedInode) -> BoxFuture<'_, Result<(), Errno>>;
+    fn adopt<'a>(&'a self, requester: &'a Requester, inode: InheritedInode) -> BoxFuture<'a, Result<(), Errno>>;
 
     /// Drops the reference that [`TrackedService::adopt`] has taken.
     fn release(&self, node: FuseNodeId);

@@ -23,7 +23,7 @@ use super::super::drive::OperationDriver;
 use super::super::interruption::Interruption;
 use super::super::ioctl::Ioctl;
 use super::super::service::Service;
-use super::super::{Errno, LookupResult, Reader, TransportOptions, linux};
+use super::super::{Errno, LookupResult, Reader, Requester, TransportOptions, linux};
 use super::DestroyHook;
 use super::convert;
 use super::reply::{NO_HANDLE, open_flags, send_attributes, send_created, send_empty, send_entry, send_sized};
@@ -93,7 +93,7 @@ impl<S: Service> Filesystem for FuserTransport<S> {
     fn lookup(&self, _request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
         let name = name.as_bytes().to_vec();
         self.drive(|service| async move {
-            match service.lookup(parent.into(), &name).await {
+            match service.lookup(Requester::none(), parent.into(), &name).await {
                 Ok(LookupResult::Entry(entry)) => send_entry(reply, Ok(entry)),
                 // Inode 0 makes a negative dentry with the timeout `valid`.
                 Ok(LookupResult::Nothing { valid }) => reply.entry(&valid, &convert::no_attr(), Generation(0)),
@@ -107,7 +107,9 @@ impl<S: Service> Filesystem for FuserTransport<S> {
     }
 
     fn getattr(&self, _request: &Request, ino: INodeNo, _handle: Option<FileHandle>, reply: ReplyAttr) {
-        self.drive(|service| async move { send_attributes(reply, service.getattr(ino.into()).await) });
+        self.drive(
+            |service| async move { send_attributes(reply, service.getattr(Requester::none(), ino.into()).await) },
+        );
     }
 
     fn setattr(
@@ -131,9 +133,9 @@ impl<S: Service> Filesystem for FuserTransport<S> {
             drop_privileges: false,
             counts_as: None,
         };
-        self.drive(
-            |service| async move { send_attributes(reply, service.setattr(ino.into(), &change, process).await) },
-        );
+        self.drive(|service| async move {
+            send_attributes(reply, service.setattr(Requester::none(), ino.into(), &change, process).await)
+        });
     }
 
     fn readlink(&self, _request: &Request, ino: INodeNo, reply: ReplyData) {
@@ -163,7 +165,7 @@ impl<S: Service> Filesystem for FuserTransport<S> {
         let mode = convert::mode(kind, permissions);
         let rdev = linux::device_parts(rdev);
         self.drive(|service| async move {
-            send_entry(reply, service.mknod(parent.into(), &name, mode, rdev, caller).await);
+            send_entry(reply, service.mknod(Requester::none(), parent.into(), &name, mode, rdev, caller).await);
         });
     }
 
@@ -182,18 +184,22 @@ impl<S: Service> Filesystem for FuserTransport<S> {
         let name = name.as_bytes().to_vec();
         let caller = convert::creator(request, umask);
         self.drive(|service| async move {
-            send_entry(reply, service.mkdir(parent.into(), &name, mode, caller).await);
+            send_entry(reply, service.mkdir(Requester::none(), parent.into(), &name, mode, caller).await);
         });
     }
 
     fn unlink(&self, _request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
         let name = name.as_bytes().to_vec();
-        self.drive(|service| async move { send_empty(reply, service.unlink(parent.into(), &name).await) });
+        self.drive(|service| async move {
+            send_empty(reply, service.unlink(Requester::none(), parent.into(), &name).await)
+        });
     }
 
     fn rmdir(&self, _request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
         let name = name.as_bytes().to_vec();
-        self.drive(|service| async move { send_empty(reply, service.rmdir(parent.into(), &name).await) });
+        self.drive(
+            |service| async move { send_empty(reply, service.rmdir(Requester::none(), parent.into(), &name).await) },
+        );
     }
 
     fn symlink(
@@ -210,7 +216,7 @@ impl<S: Service> Filesystem for FuserTransport<S> {
         let caller = convert::caller(request);
         let target = target.as_os_str().as_bytes().to_vec();
         self.drive(|service| async move {
-            send_entry(reply, service.symlink(parent.into(), &name, &target, caller).await);
+            send_entry(reply, service.symlink(Requester::none(), parent.into(), &name, &target, caller).await);
         });
     }
 
@@ -236,9 +242,9 @@ impl<S: Service> Filesystem for FuserTransport<S> {
             let source = (parent.into(), &*name);
             let target = (new_parent.into(), &*new_name);
             let renamed = if flags.contains(RenameFlags::RENAME_WHITEOUT) {
-                service.rename_with_whiteout(source, target, mode, caller).await
+                service.rename_with_whiteout(Requester::none(), source, target, mode, caller).await
             } else {
-                service.rename(source, target, mode, caller).await
+                service.rename(Requester::none(), source, target, mode, caller).await
             };
             send_empty(reply, renamed);
         });
@@ -248,7 +254,7 @@ impl<S: Service> Filesystem for FuserTransport<S> {
         let name = name.as_bytes().to_vec();
         let caller = convert::caller(request);
         self.drive(|service| async move {
-            send_entry(reply, service.link(ino.into(), parent.into(), &name, caller).await);
+            send_entry(reply, service.link(Requester::none(), ino.into(), parent.into(), &name, caller).await);
         });
     }
 
@@ -256,7 +262,7 @@ impl<S: Service> Filesystem for FuserTransport<S> {
         let flags = linux::open_flags(flags.0.cast_unsigned());
         let caller = convert::caller(request);
         self.drive(|service| async move {
-            match service.open(ino.into(), flags, caller).await {
+            match service.open(Requester::none(), ino.into(), flags, caller).await {
                 Ok(opened) => reply.opened(NO_HANDLE, open_flags(opened)),
                 Err(errno) => reply.error(errno.into()),
             }
@@ -282,7 +288,10 @@ impl<S: Service> Filesystem for FuserTransport<S> {
         let exclusive = linux::is_exclusive(flags.0.cast_unsigned());
         let flags = linux::open_flags(flags.0.cast_unsigned());
         self.drive(|service| async move {
-            send_created(reply, service.create(parent.into(), &name, mode, exclusive, flags, caller).await);
+            send_created(
+                reply,
+                service.create(Requester::none(), parent.into(), &name, mode, exclusive, flags, caller).await,
+            );
         });
     }
 
@@ -301,9 +310,9 @@ impl<S: Service> Filesystem for FuserTransport<S> {
         let mode = convert::mode(FileType::RegularFile, permissions);
         let caller = convert::creator(request, umask);
         let flags = linux::open_flags(flags.0.cast_unsigned());
-        self.drive(
-            |service| async move { send_created(reply, service.tmpfile(parent.into(), mode, flags, caller).await) },
-        );
+        self.drive(|service| async move {
+            send_created(reply, service.tmpfile(Requester::none(), parent.into(), mode, flags, caller).await)
+        });
     }
 
     fn read(
@@ -319,7 +328,7 @@ impl<S: Service> Filesystem for FuserTransport<S> {
     ) {
         let reader = if owner.is_some() { Reader::Process } else { Reader::PageCache };
         self.drive(|service| async move {
-            match service.read(ino.into(), offset, size, reader).await {
+            match service.read(Requester::none(), ino.into(), offset, size, reader).await {
                 Ok(data) => reply.data(&data),
                 Err(errno) => reply.error(errno.into()),
             }
@@ -343,7 +352,7 @@ impl<S: Service> Filesystem for FuserTransport<S> {
         let from_cache = write_flags.contains(WriteFlags::FUSE_WRITE_CACHE);
         let flags = linux::write_flags(flags.0.cast_unsigned(), from_cache, false);
         self.drive(|service| async move {
-            match service.write(ino.into(), offset, data, flags, process).await {
+            match service.write(Requester::none(), ino.into(), offset, data, flags, process).await {
                 Ok(written) => reply.written(written),
                 Err(errno) => reply.error(errno.into()),
             }
@@ -364,7 +373,7 @@ impl<S: Service> Filesystem for FuserTransport<S> {
     fn readdir(&self, _request: &Request, ino: INodeNo, _handle: FileHandle, after: u64, mut reply: ReplyDirectory) {
         self.drive(|service| async move {
             let listed = service
-                .readdir(ino.into(), after, &mut |entry| {
+                .readdir(Requester::none(), ino.into(), after, &mut |entry| {
                     let ino = INodeNo(entry.ino.get());
                     let kind = convert::file_type(entry.kind);
                     !reply.add(ino, entry.cookie, kind, OsStr::from_bytes(&entry.name))
@@ -387,7 +396,7 @@ impl<S: Service> Filesystem for FuserTransport<S> {
     ) {
         self.drive(|service| async move {
             let listed = service
-                .readdirplus(ino.into(), after, READDIRPLUS_ENTRIES_MAX, &mut |name, entry| {
+                .readdirplus(Requester::none(), ino.into(), after, READDIRPLUS_ENTRIES_MAX, &mut |name, entry| {
                     let attr = convert::file_attr(&entry.attr, entry.attr.ino.get());
                     let generation = Generation(entry.attr.generation);
                     let text = OsStr::from_bytes(&name.name);
@@ -470,13 +479,15 @@ impl<S: Service> Filesystem for FuserTransport<S> {
             Err(errno) => return reply.error(errno.into()),
         };
         self.drive(|service| async move {
-            send_empty(reply, service.setxattr(ino.into(), &name, &value, &how, process).await);
+            send_empty(reply, service.setxattr(Requester::none(), ino.into(), &name, &value, &how, process).await);
         });
     }
 
     fn getxattr(&self, _request: &Request, ino: INodeNo, name: &OsStr, size: u32, reply: ReplyXattr) {
         let name = name.as_bytes().to_vec();
-        self.drive(|service| async move { send_sized(reply, size, service.getxattr(ino.into(), &name).await) });
+        self.drive(|service| async move {
+            send_sized(reply, size, service.getxattr(Requester::none(), ino.into(), &name).await)
+        });
     }
 
     fn listxattr(&self, request: &Request, ino: INodeNo, size: u32, reply: ReplyXattr) {
@@ -487,7 +498,9 @@ impl<S: Service> Filesystem for FuserTransport<S> {
     fn removexattr(&self, request: &Request, ino: INodeNo, name: &OsStr, reply: ReplyEmpty) {
         let name = name.as_bytes().to_vec();
         let process = convert::process(request);
-        self.drive(|service| async move { send_empty(reply, service.removexattr(ino.into(), &name, process).await) });
+        self.drive(|service| async move {
+            send_empty(reply, service.removexattr(Requester::none(), ino.into(), &name, process).await)
+        });
     }
 
     fn fallocate(
@@ -508,7 +521,10 @@ impl<S: Service> Filesystem for FuserTransport<S> {
         };
         self.drive(|service| async move {
             let never = Interruption::never();
-            send_empty(reply, service.fallocate(ino.into(), offset, length, how, caller, never).await);
+            send_empty(
+                reply,
+                service.fallocate(Requester::none(), ino.into(), offset, length, how, caller, never).await,
+            );
         });
     }
 
@@ -571,7 +587,10 @@ impl<S: Service> Filesystem for FuserTransport<S> {
         self.drive(|service| async move {
             let source = (source.into(), source_offset);
             let target = (target.into(), target_offset);
-            match service.copy_file_range(source, target, length, caller, Interruption::never()).await {
+            match service
+                .copy_file_range(Requester::none(), source, target, length, caller, Interruption::never())
+                .await
+            {
                 Ok(copied) => reply.copied(copied),
                 Err(errno) => reply.error(errno.into()),
             }

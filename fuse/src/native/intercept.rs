@@ -14,7 +14,7 @@ use super::decode::Negotiated;
 use super::request::{FuseRequest, RequestHeader};
 use super::serve::SessionFlow;
 use super::stoppable::StoppableThreads;
-use crate::{Entry, Errno, FuseNodeId};
+use crate::{Entry, Errno, FuseNodeId, Requester};
 
 /// The interceptor's record of one request. The transport only passes it back.
 pub type Receipt = &'static [AtomicU64];
@@ -54,7 +54,7 @@ pub trait Interceptor: Debug + Send + Sync {
 /// An intercepted request, from its admission to its reply.
 pub trait InterceptedRequest: Debug + Send + Sync {
     /// Waits until the service may execute the request. On an error, the request fails with that error.
-    fn admit(&mut self) -> BoxFuture<'_, Result<(), Errno>>;
+    fn admit<'a>(&'a mut self, requester: &'a Requester) -> BoxFuture<'a, Result<(), Errno>>;
     /// Marks the request as having changed nothing so far. The result must learn when the request begins to change
     /// the volume.
     fn watch_change(&self) -> Option<Box<dyn ChangeWatch>>;

@@ -8,7 +8,7 @@ use zerocopy::{FromZeros, Immutable, IntoBytes};
 
 use super::super::interruption::{InFlightRequests, RequestSummary};
 use super::super::lock::{AdvisoryLock, LockKind};
-use super::super::{Attributes, Entry, Errno, FuseNodeId, Opened, StatfsReply, linux};
+use super::super::{Attributes, Entry, Errno, FuseNodeId, Opened, Requester, StatfsReply, linux};
 use super::abi::RECORD_ALIGN_BYTES;
 use super::abi::flags::open;
 use super::abi::replies::{
@@ -58,9 +58,9 @@ impl FuseReply {
     }
 
     /// Waits until the interceptor admits the request. `None`: it has refused it, and the error has been sent.
-    pub(super) async fn admitted(mut self) -> Option<Self> {
+    pub(super) async fn admitted(mut self, requester: &Requester) -> Option<Self> {
         if let Some(tracked) = &mut self.tracked
-            && let Err(errno) = tracked.admit().await
+            && let Err(errno) = tracked.admit(requester).await
         {
             self.error(errno);
             return None;

@@ -15,7 +15,9 @@ use super::super::ioctl::{Ioctl, IoctlCaller};
 use super::super::requester::{self, Intent};
 use super::super::service::Service;
 use super::super::signals::FatalSignal;
-use super::super::{Entry, Errno, LookupResult, READ_MAX_BYTES, Reader, capabilities, groups, linux};
+use super::super::{
+    Entry, Errno, LookupResult, READ_MAX_BYTES, Reader, Requester, capabilities, groups, linux, polled,
+};
 use super::abi::UNIQUE_INTERRUPT;
 use super::abi::flags::write;
 use super::abi::opcode::Opcode;
@@ -247,12 +249,13 @@ impl<S: Service> Shared<S> {
             is_data_sync: linux::is_data_sync(request.flags),
             ..Intent::default()
         };
+        let requester = requester_of(header, intent);
         let data = running.hold(data);
         let watch = self.service.may_wait().then(|| reply.watch_change()).flatten();
         let operation = boxed(move || async move {
-            let Some(reply) = reply.admitted().await else { return };
+            let Some(reply) = reply.admitted(&requester).await else { return };
             let written = match running.admit(data).await {
-                Ok(data) => service.write(node, request.offset_bytes, data, flags, process).await,
+                Ok(data) => service.write(&requester, node, request.offset_bytes, data, flags, process).await,
                 Err(errno) => Err(errno),
             };
             running.end(written);
@@ -275,17 +278,18 @@ impl<S: Service> Shared<S> {
             FuseRequest::Getattr { handle } => Intent { is_for_size: handle.is_some(), ..Intent::default() },
             _ => Intent::default(),
         };
+        let requester = requester_of(&header, intent);
         let watch = self.service.may_wait().then(|| reply.watch_change()).flatten();
         let operation = boxed(move || async move {
-            let Some(reply) = reply.admitted().await else { return };
+            let Some(reply) = reply.admitted(&requester).await else { return };
             match request {
                 FuseRequest::Readdir(_) | FuseRequest::Readdirplus(_) => {
-                    read_directory(&*service, &header, &request, data_max_bytes, reply).await
+                    read_directory(&*service, &requester, &header, &request, data_max_bytes, reply).await
                 }
                 FuseRequest::Read { len_bytes, .. } if len_bytes > data_max_bytes.max(READ_MAX_BYTES) => {
                     reply.error(Errno::INVAL)
                 }
-                request => call_service(&*service, &header, request, interruption, reply).await,
+                request => call_service(&*service, &requester, &header, request, interruption, reply).await,
             }
         });
         self.drive(&header, intent, watch, operation);
@@ -305,8 +309,13 @@ impl<S: Service> Shared<S> {
         } else {
             Either::Right(operation)
         };
-        self.driver.start(requester::scope(header.pid, Intent { sequence: header.unique, ..intent }, operation));
+        self.driver.start(polled::scope(header.pid, intent.is_write_through, operation));
     }
+}
+
+/// The operation owns the result, and so drops it after the reply.
+fn requester_of(header: &RequestHeader, intent: Intent) -> Requester {
+    Requester::new(header.pid, Intent { sequence: header.unique, ..intent })
 }
 
 /// The `Interrupt` of a request. It also reports to the interceptor when the request begins to change the volume.
@@ -334,6 +343,7 @@ impl Interrupt for RequestInterrupt {
 /// Serves READDIR and READDIRPLUS. The service adds entries to the reply until it is full.
 async fn read_directory<S: Service>(
     service: &S,
+    requester: &Requester,
     header: &RequestHeader,
     request: &FuseRequest,
     len_max: u32,
@@ -343,7 +353,7 @@ async fn read_directory<S: Service>(
     match request {
         FuseRequest::Readdir(request) => {
             let mut dirents = dirents(request);
-            let listed = service.readdir(header.node, request.after, &mut |entry| dirents.add(entry)).await;
+            let listed = service.readdir(requester, header.node, request.after, &mut |entry| dirents.add(entry)).await;
             reply.result(listed, |reply, ()| reply.bytes(dirents.bytes()));
         }
         FuseRequest::Readdirplus(request) => {
@@ -352,7 +362,7 @@ async fn read_directory<S: Service>(
             let mut add = |name: &fs_core::types::attr::DirEntry, entry: &_| {
                 dirents.has_space_for(name) && dirents.add_with_attributes(name, &reply.bind(entry))
             };
-            let listed = service.readdirplus(header.node, request.after, count_max, &mut add).await;
+            let listed = service.readdirplus(requester, header.node, request.after, count_max, &mut add).await;
             reply.result(listed, |reply, ()| reply.bytes(dirents.bytes()));
         }
         _ => reply.error(Errno::NOSYS),
@@ -361,23 +371,26 @@ async fn read_directory<S: Service>(
 
 async fn call_service<S: Service>(
     service: &S,
+    requester: &Requester,
     header: &RequestHeader,
     request: FuseRequest,
     interruption: Interruption,
     reply: FuseReply,
 ) {
     let &RequestHeader { node, caller, .. } = header;
-    let is_parallel = || requester::intent().is_direct && service.has_parallel_writes();
+    let is_parallel = || requester.intent.is_direct && service.has_parallel_writes();
     match request {
-        FuseRequest::Lookup { name } => reply.result(service.lookup(node, &name).await, |reply, found| match found {
-            LookupResult::Entry(entry) => reply.entry(&entry),
-            LookupResult::Nothing { valid } => reply.no_entry(valid),
-        }),
+        FuseRequest::Lookup { name } => {
+            reply.result(service.lookup(requester, node, &name).await, |reply, found| match found {
+                LookupResult::Entry(entry) => reply.entry(&entry),
+                LookupResult::Nothing { valid } => reply.no_entry(valid),
+            })
+        }
         FuseRequest::Getattr { .. } => {
-            reply.result(service.getattr(node).await, |reply, found| reply.attributes(&found))
+            reply.result(service.getattr(requester, node).await, |reply, found| reply.attributes(&found))
         }
         FuseRequest::Setattr(request) => {
-            let changed = service.setattr(node, &request.change, header.process()).await;
+            let changed = service.setattr(requester, node, &request.change, header.process()).await;
             reply.result(changed, |reply, found| reply.attributes(&found));
         }
         FuseRequest::Readlink => reply.result(service.readlink(node).await, |reply, target| reply.bytes(&target)),
@@ -385,28 +398,32 @@ async fn call_service<S: Service>(
         | FuseRequest::Mknod { .. }
         | FuseRequest::Mkdir { .. }
         | FuseRequest::Link { .. } => {
-            reply.result(create_entry(service, header, request).await, |reply, entry| reply.entry(&entry));
+            reply.result(create_entry(service, requester, header, request).await, |reply, entry| reply.entry(&entry));
         }
         FuseRequest::Create { name, mode, umask, flags, .. } => {
             let exclusive = linux::is_exclusive(flags);
             let flags = linux::open_flags(flags);
-            let created = service.create(node, &name, mode, exclusive, flags, header.creator(umask)).await;
+            let created = service.create(requester, node, &name, mode, exclusive, flags, header.creator(umask)).await;
             reply.result(created, |reply, (entry, opened)| reply.created(&entry, opened, is_parallel()));
         }
         FuseRequest::Tmpfile { mode, umask, flags, .. } => {
-            let created = service.tmpfile(node, mode, linux::open_flags(flags), header.creator(umask)).await;
+            let created = service.tmpfile(requester, node, mode, linux::open_flags(flags), header.creator(umask)).await;
             reply.result(created, |reply, (entry, opened)| reply.created(&entry, opened, is_parallel()));
         }
-        FuseRequest::Unlink { name } => reply.empty(service.unlink(node, &name).await),
-        FuseRequest::Rmdir { name } => reply.empty(service.rmdir(node, &name).await),
+        FuseRequest::Unlink { name } => reply.empty(service.unlink(requester, node, &name).await),
+        FuseRequest::Rmdir { name } => reply.empty(service.rmdir(requester, node, &name).await),
         FuseRequest::Rename { name, new_parent, new_name, flags } => {
             match linux::rename_mode(flags & !linux::RENAME_WHITEOUT) {
                 Ok(mode) if flags & linux::RENAME_WHITEOUT != 0 => {
                     reply.empty(
-                        service.rename_with_whiteout((node, &name), (new_parent, &new_name), mode, caller).await,
+                        service
+                            .rename_with_whiteout(requester, (node, &name), (new_parent, &new_name), mode, caller)
+                            .await,
                     );
                 }
-                Ok(mode) => reply.empty(service.rename((node, &name), (new_parent, &new_name), mode, caller).await),
+                Ok(mode) => {
+                    reply.empty(service.rename(requester, (node, &name), (new_parent, &new_name), mode, caller).await)
+                }
                 Err(errno) => reply.error(errno),
             }
         }
@@ -414,7 +431,7 @@ async fn call_service<S: Service>(
             let flags = linux::open_flags(flags);
             // FLUSH releases file locks and reports lost writes.
             let needs_flush = flags.write || service.has_locks() || !reply.is_tracked();
-            reply.result(service.open(node, flags, caller).await, |reply, opened| {
+            reply.result(service.open(requester, node, flags, caller).await, |reply, opened| {
                 reply.opened(opened, is_parallel(), needs_flush)
             });
         }
@@ -422,7 +439,7 @@ async fn call_service<S: Service>(
         FuseRequest::Read { offset_bytes, len_bytes, owner, .. } => {
             // Only a direct read names a lock owner; a read for the page cache has none.
             let reader = if owner.is_some() { Reader::Process } else { Reader::PageCache };
-            match service.read(node, offset_bytes, len_bytes, reader).await {
+            match service.read(requester, node, offset_bytes, len_bytes, reader).await {
                 Ok(data) => reply.data(&data).await,
                 Err(errno) => reply.error(errno),
             }
@@ -453,23 +470,25 @@ async fn call_service<S: Service>(
             });
         }
         FuseRequest::Setxattr { name, value, flags, kill_sgid } => match set_xattr(header, &name, flags, kill_sgid) {
-            Ok(how) => reply.empty(service.setxattr(node, &name, &value, &how, header.process()).await),
+            Ok(how) => reply.empty(service.setxattr(requester, node, &name, &value, &how, header.process()).await),
             Err(errno) => reply.error(errno),
         },
         FuseRequest::Getxattr { name, size_bytes } => {
-            let value = service.getxattr(node, &name).await;
+            let value = service.getxattr(requester, node, &name).await;
             reply.result(value, |reply, value| reply.xattr(&value, size_bytes));
         }
         FuseRequest::Listxattr { size_bytes } => {
             let names = service.listxattr(node, caller).await;
             reply.result(names, |reply, names| reply.xattr(&names, size_bytes));
         }
-        FuseRequest::Removexattr { name } => reply.empty(service.removexattr(node, &name, header.process()).await),
+        FuseRequest::Removexattr { name } => {
+            reply.empty(service.removexattr(requester, node, &name, header.process()).await)
+        }
         FuseRequest::Getlk { lock, .. } => {
             reply.result(service.getlk(node, lock).await, |reply, found| reply.lock(found, lock));
         }
         FuseRequest::Setlk { handle, lock, wait } => {
-            reply.empty(service.setlk(node, handle, lock, wait.then_some(interruption)).await);
+            reply.empty(service.setlk(requester, node, handle, lock, wait.then_some(interruption)).await);
         }
         FuseRequest::Ioctl { command, data, out_size_bytes, .. } => match Ioctl::parse(command, &data) {
             Ok(request) => {
@@ -482,12 +501,14 @@ async fn call_service<S: Service>(
         },
         FuseRequest::Fallocate { offset_bytes, len_bytes, mode, .. } => match linux::allocation(mode) {
             Ok(how) => {
-                reply.empty(service.fallocate(node, offset_bytes, len_bytes, how, caller, interruption).await);
+                reply.empty(
+                    service.fallocate(requester, node, offset_bytes, len_bytes, how, caller, interruption).await,
+                );
             }
             Err(errno) => reply.error(errno),
         },
         FuseRequest::CopyFileRange(request) => {
-            let copied = copy(service, header, &request, interruption).await;
+            let copied = copy(service, requester, header, &request, interruption).await;
             reply.result(copied, |reply, copied| match header.opcode {
                 Opcode::COPY_FILE_RANGE_64 => reply.copied(copied),
                 _ => reply.written(u32::try_from(copied).unwrap_or(u32::MAX)),
@@ -517,6 +538,7 @@ fn identify_ioctl_caller(header: &RequestHeader, request: &Ioctl) -> IoctlCaller
 
 async fn copy<S: Service>(
     service: &S,
+    requester: &Requester,
     header: &RequestHeader,
     request: &CopyFileRange,
     interruption: Interruption,
@@ -528,7 +550,7 @@ async fn copy<S: Service>(
     let target = (request.target, request.target_offset_bytes);
     // The reply to the older opcode has a 32-bit count.
     let len = if header.opcode == Opcode::COPY_FILE_RANGE_64 { u64::MAX } else { u64::from(u32::MAX) };
-    service.copy_file_range(source, target, request.len_bytes.min(len), header.caller, interruption).await
+    service.copy_file_range(requester, source, target, request.len_bytes.min(len), header.caller, interruption).await
 }
 
 /// The options of a SETXATTR. `kill_sgid` is the kernel's decision about the setgid bit, if the request has one.
@@ -542,15 +564,22 @@ fn set_xattr(header: &RequestHeader, name: &[u8], flags: u32, kill_sgid: Option<
 }
 
 /// Serves SYMLINK, MKNOD, MKDIR and LINK, which create a directory entry.
-async fn create_entry<S: Service>(service: &S, header: &RequestHeader, request: FuseRequest) -> Result<Entry, Errno> {
+async fn create_entry<S: Service>(
+    service: &S,
+    requester: &Requester,
+    header: &RequestHeader,
+    request: FuseRequest,
+) -> Result<Entry, Errno> {
     let &RequestHeader { node: parent, caller, .. } = header;
     match request {
-        FuseRequest::Symlink { name, target, .. } => service.symlink(parent, &name, &target, caller).await,
+        FuseRequest::Symlink { name, target, .. } => service.symlink(requester, parent, &name, &target, caller).await,
         FuseRequest::Mknod { name, mode, rdev, umask, .. } => {
-            service.mknod(parent, &name, mode, linux::device_parts(rdev), header.creator(umask)).await
+            service.mknod(requester, parent, &name, mode, linux::device_parts(rdev), header.creator(umask)).await
         }
-        FuseRequest::Mkdir { name, mode, umask, .. } => service.mkdir(parent, &name, mode, header.creator(umask)).await,
-        FuseRequest::Link { source, name } => service.link(source, parent, &name, caller).await,
+        FuseRequest::Mkdir { name, mode, umask, .. } => {
+            service.mkdir(requester, parent, &name, mode, header.creator(umask)).await
+        }
+        FuseRequest::Link { source, name } => service.link(requester, source, parent, &name, caller).await,
         _ => Err(Errno::NOSYS),
     }
 }

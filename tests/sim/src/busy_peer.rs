@@ -8,7 +8,7 @@ use std::time::Duration;
 use fs_core::error::FsError;
 use fs_core::fs::{MountOptions, Synchronous};
 use fs_core::types::{Allocation, Caller, InodeNo, OpenFlags, RenameMode, WriteFlags};
-use fuse::FuseNodeId;
+use fuse::{FuseNodeId, Requester};
 use fuse_mount::handlers::Handlers;
 use futures_util::future::{Either, join, select};
 use parking_lot::Mutex;
@@ -98,7 +98,7 @@ impl Pair {
                 entries.push(entry.clone());
                 true
             };
-            handlers.readdirplus(dir, 0, 25, &mut add).await.unwrap();
+            handlers.readdirplus(Requester::none(), dir, 0, 25, &mut add).await.unwrap();
             let mut listed = 0;
             while listed < entries.len() {
                 listed = entries.len();
@@ -109,7 +109,7 @@ impl Pair {
                     fits
                 };
                 self.sim.sleep(100).await;
-                handlers.readdir(dir, after, &mut add).await.unwrap();
+                handlers.readdir(Requester::none(), dir, after, &mut add).await.unwrap();
             }
             assert!((0..200).all(|number| entries.iter().any(|entry| entry.name == number.to_string().as_bytes())));
             entries.retain(|entry| !entry.is_special());
@@ -154,7 +154,10 @@ impl Pair {
         let open = async {
             for _ in 0..10 {
                 let flags = OpenFlags { write: false, truncate: false, append: false };
-                handlers.create(FuseNodeId(dir.get()), b"lock", 0o644, false, flags, CALLER).await.unwrap();
+                handlers
+                    .create(Requester::none(), FuseNodeId(dir.get()), b"lock", 0o644, false, flags, CALLER)
+                    .await
+                    .unwrap();
             }
         };
         self.time_beside(flicker, open).await

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use fs_core::types::addr::InodeNo;
-use fuse::{Errno, FuseNodeId, LockKind, requester};
+use fuse::{Errno, FuseNodeId, LockKind, Requester};
 
 use super::cached::AttributeBarrier;
 use crate::coherence::Coherence;
@@ -56,8 +56,12 @@ impl KernelCache {
     ///
     /// # Errors
     /// `EINTR` if the requester was killed; the error of the probe's request.
-    pub(in super::super) async fn attribute_barrier(self: &Arc<Self>, node: FuseNodeId) -> Result<(), Errno> {
-        if !self.may_be_stale(node) || self.serves_probe() {
+    pub(in super::super) async fn attribute_barrier(
+        self: &Arc<Self>,
+        requester: &Requester,
+        node: FuseNodeId,
+    ) -> Result<(), Errno> {
+        if !self.may_be_stale(node) || self.serves_probe(requester) {
             return Ok(());
         }
         tracing::debug!(inode = node.0, reason = "size, mode or owner may be stale", "attribute barrier waits");
@@ -65,7 +69,7 @@ impl KernelCache {
             // This probe waits for the inode lock, which the requester may hold, so it runs in the background.
             let cache = Arc::clone(self);
             self.clock.spawn(async move {
-                if cache.probe(node, Action::PassInodeLock).await.is_ok() {
+                if cache.probe(Requester::none(), node, Action::PassInodeLock).await.is_ok() {
                     cache.with_attributes(node, |cached| cached.size.note_inode_unlocked(update));
                 }
             });
@@ -75,7 +79,7 @@ impl KernelCache {
             cached.barrier = Arc::downgrade(&barrier);
             barrier
         });
-        unless_killed(self.probe_until_current(node, &barrier.unwrap_or_default())).await
+        unless_killed(self.probe_until_current(requester, node, &barrier.unwrap_or_default())).await
     }
 
     /// Whether a GETATTR that reports `size` needs no barrier. The barrier would last as long as a local truncation,
@@ -84,12 +88,17 @@ impl KernelCache {
     ///
     /// # Errors
     /// That of the probe's request.
-    pub(in super::super) async fn may_skip_barrier(&self, node: FuseNodeId, size: u64) -> Result<bool, Errno> {
+    pub(in super::super) async fn may_skip_barrier(
+        &self,
+        requester: &Requester,
+        node: FuseNodeId,
+        size: u64,
+    ) -> Result<bool, Errno> {
         let Some(kernel) = self.kernel() else { return Ok(false) };
-        if !self.is_truncating(node) || self.serves_probe() || !kernel.is_in_stat(requester::thread()).await {
+        if !self.is_truncating(node) || self.serves_probe(requester) || !kernel.is_in_stat(requester.thread).await {
             return Ok(false);
         }
-        let probed = self.probe(node, Action::Nothing).await?;
+        let probed = self.probe(requester, node, Action::Nothing).await?;
         Ok(probed.is_some_and(|(in_kernel, _)| in_kernel.size >= size))
     }
 
@@ -98,17 +107,22 @@ impl KernelCache {
     ///
     /// # Errors
     /// As [`KernelCache::attribute_barrier`].
-    async fn lock_barrier(self: &Arc<Self>, node: FuseNodeId) -> Result<(), Errno> {
+    async fn lock_barrier(self: &Arc<Self>, requester: &Requester, node: FuseNodeId) -> Result<(), Errno> {
         if let Some(update) = self.with_attributes(node, |cached| cached.size.pending_change()).flatten()
             && !mutant!(SkipLockBarrier)
-            && unless_killed(self.probe(node, Action::PassInodeLock)).await?.is_some()
+            && unless_killed(self.probe(requester, node, Action::PassInodeLock)).await?.is_some()
         {
             self.with_attributes(node, |cached| cached.size.note_inode_unlocked(update));
         }
-        self.attribute_barrier(node).await
+        self.attribute_barrier(requester, node).await
     }
 
-    async fn probe_until_current(&self, node: FuseNodeId, barrier: &AttributeBarrier) -> Result<(), Errno> {
+    async fn probe_until_current(
+        &self,
+        requester: &Requester,
+        node: FuseNodeId,
+        barrier: &AttributeBarrier,
+    ) -> Result<(), Errno> {
         let arrival = barrier.progress.lock().started;
         let _turn = barrier.turn.lock().await;
         // A probe that started after this request arrived serves it too.
@@ -124,7 +138,7 @@ impl KernelCache {
             let Some((version, access)) = versions.filter(|_| self.may_be_stale(node)) else { return Ok(()) };
             let is_open = self.is_open(node);
             barrier.progress.lock().started += 1;
-            let Some((found, reported)) = self.probe(node, Action::Refresh).await? else {
+            let Some((found, reported)) = self.probe(requester, node, Action::Refresh).await? else {
                 self.with_attributes(node, |cached| cached.access_confirmed = cached.access_changes);
                 return Ok(());
             };
@@ -173,6 +187,7 @@ impl Coherence {
     /// Gives the kernel the file's current size after a file lock was granted, before the process continues.
     pub async fn on_file_lock_granted(
         &self,
+        requester: &Requester,
         (node, ino): (FuseNodeId, InodeNo),
         handle: u64,
         kind: LockKind,
@@ -181,10 +196,14 @@ impl Coherence {
         if kind == LockKind::Exclusive && matches!(kind_of(handle), WRITER | MAPPER) {
             self.fs.announce_change(ino);
         }
-        cache.read_and_report(node, async { self.fs.getattr(ino).await.map_err(Errno::from) }).await?;
+        cache.read_and_report(requester, node, async { self.fs.getattr(ino).await.map_err(Errno::from) }).await?;
         // On a frozen volume, a pending update waits for the thaw with the inode lock held.
-        if self.fs.is_frozen() { cache.attribute_barrier(node).await } else { cache.lock_barrier(node).await }?;
-        self.settle_shrinking(node).await;
+        if self.fs.is_frozen() {
+            cache.attribute_barrier(requester, node).await
+        } else {
+            cache.lock_barrier(requester, node).await
+        }?;
+        self.settle_shrinking(requester, node).await;
         Ok(())
     }
 }

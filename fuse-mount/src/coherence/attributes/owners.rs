@@ -2,7 +2,7 @@
 //! changed.
 
 use fs_core::types::attr::Ownership;
-use fuse::{Errno, FuseNodeId, Process};
+use fuse::{Errno, FuseNodeId, Process, Requester};
 
 use super::cached::CachedAttributes;
 use crate::coherence::Coherence;
@@ -18,8 +18,8 @@ impl KernelCache {
 
     /// Returns whether the kernel now holds the owner `current`. The probe takes no lock, because the request holds the
     /// inode lock. The kernel may still have checked that request against the previous owner.
-    async fn confirm_owner(&self, node: FuseNodeId, current: Ownership) -> bool {
-        let found = unless_killed(self.probe(node, Action::Nothing)).await;
+    async fn confirm_owner(&self, requester: &Requester, node: FuseNodeId, current: Ownership) -> bool {
+        let found = unless_killed(self.probe(requester, node, Action::Nothing)).await;
         let is_current = matches!(found, Ok(Some((found, _))) if found.owner == current);
         let confirm = |cached: &mut CachedAttributes| {
             cached.is_owner_exact |= is_current && cached.owner == current;
@@ -36,14 +36,20 @@ impl Coherence {
     }
 
     /// Authorises a request that the kernel may have checked against a previous owner. `owner` is the current one.
-    pub async fn check_owner(&self, node: FuseNodeId, process: Process, owner: Ownership) -> Result<(), Errno> {
+    pub async fn check_owner(
+        &self,
+        requester: &Requester,
+        node: FuseNodeId,
+        process: Process,
+        owner: Ownership,
+    ) -> Result<(), Errno> {
         if process.counts_as(owner) {
             return Ok(());
         }
         // Only the kernel knows the credentials that apply below overlayfs or on an idmapped mount. After ESTALE it
         // repeats a path-based call, including the permission check.
         match self.shared() {
-            Some(cache) if cache.confirm_owner(node, owner).await => Err(Errno::STALE),
+            Some(cache) if cache.confirm_owner(requester, node, owner).await => Err(Errno::STALE),
             _ => Err(Errno::PERM),
         }
     }

@@ -7,15 +7,15 @@ use fs_core::error::FsError;
 use fs_core::fs::Fs;
 use fs_core::types::addr::InodeNo;
 use fs_core::types::attr::Attr;
-use fuse::{FuseNodeId, requester};
+use fuse::{FuseNodeId, Requester};
 
 use crate::coherence::cache::KernelCache;
 
 impl KernelCache {
     /// Keeps the attributes of a shipped create for the check that open(2) makes next.
-    pub(in super::super) fn note_created(&self, node: FuseNodeId, attr: &Attr) {
+    pub(in super::super) fn note_created(&self, requester: &Requester, node: FuseNodeId, attr: &Attr) {
         if attr.is_passing {
-            self.with_attributes(node, |cached| cached.created = Some(Box::new((requester::thread(), *attr))));
+            self.with_attributes(node, |cached| cached.created = Some(Box::new((requester.thread, *attr))));
         }
     }
 
@@ -25,6 +25,7 @@ impl KernelCache {
     /// Those of the filesystem.
     pub(in super::super) async fn read_attributes(
         &self,
+        requester: &Requester,
         fs: &Fs,
         node: FuseNodeId,
         ino: InodeNo,
@@ -32,13 +33,13 @@ impl KernelCache {
         if !fs.is_served_by_peer(ino) {
             return fs.getattr(ino).await;
         }
-        let thread = requester::thread();
+        let thread = requester.thread;
         let created = || {
             let (creator, attr) = self.with_attributes(node, |cached| cached.created.as_deref().copied())??;
             (creator == thread).then_some(attr)
         };
         let is_directory = self.with_attributes(node, |cached| cached.is_directory) == Some(true);
-        let can_save_call = thread != 0 && !self.serves_probe() && (is_directory || created().is_some());
+        let can_save_call = thread != 0 && !self.serves_probe(requester) && (is_directory || created().is_some());
         let is_check = match self.kernel() {
             Some(kernel) if can_save_call => kernel.only_checks_permissions(thread).await,
             _ => false,

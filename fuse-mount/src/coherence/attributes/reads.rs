@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use fs_core::fs::Fs;
 use fs_core::types::addr::InodeNo;
-use fuse::{Errno, FuseNodeId, requester};
+use fuse::{Errno, FuseNodeId, Requester};
 
 use crate::coherence::cache::KernelCache;
 use crate::coherence::kernel::Action;
@@ -39,7 +39,13 @@ impl KernelCache {
     ///
     /// # Errors
     /// As [`KernelCache::delay_read`].
-    pub(in super::super) async fn short_read(self: &Arc<Self>, fs: &Fs, ino: InodeNo, end: u64) -> Result<bool, Errno> {
+    pub(in super::super) async fn short_read(
+        self: &Arc<Self>,
+        requester: &Requester,
+        fs: &Fs,
+        ino: InodeNo,
+        end: u64,
+    ) -> Result<bool, Errno> {
         let node = FuseNodeId(ino.get());
         let may_be_stale = self.with_attributes(node, |cached| {
             cached.size.short_read(end);
@@ -49,10 +55,10 @@ impl KernelCache {
         if may_be_stale != Some(true) || mutant!(SkipShortRead) {
             return Ok(true);
         }
-        if self.delay_read(fs, ino, end, |i_size, size| i_size > size).await? {
+        if self.delay_read(requester, fs, ino, end, |i_size, size| i_size > size).await? {
             return Ok(true);
         }
-        if self.serves_read_call().await && !mutant!(ReadZeroesBesideResize) {
+        if self.serves_read_call(requester).await && !mutant!(ReadZeroesBesideResize) {
             return Ok(false);
         }
         // An error would kill a page fault with SIGBUS, and a mapping shows zeroes beyond EOF anyway.
@@ -60,9 +66,9 @@ impl KernelCache {
         Ok(true)
     }
 
-    async fn serves_read_call(&self) -> bool {
+    async fn serves_read_call(&self, requester: &Requester) -> bool {
         let Some(kernel) = self.kernel() else { return false };
-        kernel.is_in_read(requester::thread()).await
+        kernel.is_in_read(requester.thread).await
     }
 
     /// Refreshes `i_size` for as long as it `contradicts` both the `end` of a read and the size of the file. Returns
@@ -73,6 +79,7 @@ impl KernelCache {
     /// read.
     pub(in super::super) async fn delay_read(
         &self,
+        requester: &Requester,
         fs: &Fs,
         ino: InodeNo,
         end: u64,
@@ -80,7 +87,8 @@ impl KernelCache {
     ) -> Result<bool, Errno> {
         let node = FuseNodeId(ino.get());
         self.with_attributes(node, |cached| cached.latest = None);
-        let kernel_size = async || Ok::<_, Errno>(self.probe(node, Action::Nothing).await?.map_or(end, |it| it.0.size));
+        let kernel_size =
+            async || Ok::<_, Errno>(self.probe(requester, node, Action::Nothing).await?.map_or(end, |it| it.0.size));
         if !contradicts(kernel_size().await?, end) {
             return Ok(true);
         }
@@ -89,7 +97,7 @@ impl KernelCache {
         let refresh = async {
             let mut discards = 0;
             let until = self.now() + DISCARDS_MAX.1;
-            while self.probe_from(kernel_size().await?, node, Action::Refresh).await?.is_some() {
+            while self.probe_from(requester, kernel_size().await?, node, Action::Refresh).await?.is_some() {
                 discards += 1;
                 if discards >= DISCARDS_MAX.0 && self.now() >= until && !mutant!(FailReadBesideResize) {
                     return Ok(false);

@@ -3,7 +3,7 @@
 use std::sync::Weak;
 
 use fs_core::types::attr::{Attr, FileKind};
-use fuse::{Errno, FuseNodeId, requester};
+use fuse::{Errno, FuseNodeId, Requester};
 
 use super::cached::{CachedAttributes, owner_of};
 use super::size::SizeState;
@@ -23,8 +23,8 @@ impl CachedInode {
 
 impl KernelCache {
     /// Records an inode that the kernel has from an earlier daemon, with an unknown size, mode and owner.
-    pub(in super::super) fn inherit(&self, node: FuseNodeId, attr: &Attr) {
-        self.report(node, attr, 1);
+    pub(in super::super) fn inherit(&self, requester: &Requester, node: FuseNodeId, attr: &Attr) {
+        self.report(requester, node, attr, 1);
         self.with_attributes(node, |cached| {
             cached.size.mark_uncertain();
             cached.is_owner_exact = false;
@@ -42,16 +42,23 @@ impl KernelCache {
 
     /// Records a report. Call this before each reply that carries attributes which the kernel may discard. The reply
     /// gives the kernel `lookups` references.
-    pub(in super::super) fn report(&self, node: FuseNodeId, attr: &Attr, lookups: u64) {
-        self.record_report(node, attr, lookups, true);
+    pub(in super::super) fn report(&self, requester: &Requester, node: FuseNodeId, attr: &Attr, lookups: u64) {
+        self.record_report(requester, node, attr, lookups, true);
     }
 
     /// As [`KernelCache::report`]. Unless `may_resize`, the kernel is made to discard a new size of an open file.
-    pub(in super::super) fn record_report(&self, node: FuseNodeId, attr: &Attr, lookups: u64, may_resize: bool) {
+    pub(in super::super) fn record_report(
+        &self,
+        requester: &Requester,
+        node: FuseNodeId,
+        attr: &Attr,
+        lookups: u64,
+        may_resize: bool,
+    ) {
         let owner = owner_of(attr);
-        let probe = self.running_probe();
+        let probe = self.running_probe(requester);
         let mut table = self.table.lock();
-        table.confirm_replacement(requester::thread());
+        table.confirm_replacement(requester.thread);
         let omits_opens = table.omits_opens && attr.kind == FileKind::Regular;
         let inode = table.track(node);
         inode.omits_opens = omits_opens;
@@ -82,12 +89,12 @@ impl KernelCache {
         cached.generation = if node == FuseNodeId::ROOT { 0 } else { attr.generation };
         cached.is_owner_exact &= cached.owner == owner;
         cached.note_access(attr);
-        cached.size.note_new_call(requester::thread());
+        cached.size.note_new_call(requester.thread);
         if attr.kind == FileKind::Regular {
             cached.size.report(attr.size_bytes);
             if let Some(file) = inode.file.as_mut().filter(|_| may_resize && cached.size.may_be_larger()) {
-                let shrinker = probe.as_deref().map_or(Shrinker::Thread(requester::thread()), Shrinker::of_probe);
-                file.note_shrinking(attr.size_bytes, shrinker);
+                let shrinker = probe.as_deref().map_or(Shrinker::Thread(requester.thread), Shrinker::of_probe);
+                file.note_shrinking(requester, attr.size_bytes, shrinker);
             }
         }
         if let Some(probe) = probe.filter(|probe| probe.node == node) {
@@ -107,17 +114,18 @@ impl KernelCache {
     /// Those of `read`.
     pub(in super::super) async fn read_and_report(
         &self,
+        requester: &Requester,
         node: FuseNodeId,
         read: impl Future<Output = Result<Attr, Errno>>,
     ) -> Result<Attr, Errno> {
-        let is_probe = self.serves_probe();
+        let is_probe = self.serves_probe(requester);
         let before = self.with_attributes(node, |cached| (cached.replies, cached.latest.take_if(|_| is_probe)));
         let (replies, latest) = before.unwrap_or_default();
         let attr = match latest {
             Some(attr) => *attr,
             None => read.await?,
         };
-        self.report(node, &attr, 0);
+        self.report(requester, node, &attr, 0);
         let may_be_stale = self.may_be_stale(node);
         self.with_attributes(node, |cached| {
             if cached.replies == replies + 1 && may_be_stale && !is_probe {

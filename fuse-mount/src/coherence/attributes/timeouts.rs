@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use fs_core::types::attr::{Attr, FileKind};
-use fuse::FuseNodeId;
+use fuse::{FuseNodeId, Requester};
 
 use super::state::AttributeTimeout;
 use crate::coherence::Coherence;
@@ -111,13 +111,14 @@ impl CacheTable {
 impl KernelCache {
     pub(in super::super) fn attribute_timeout(
         &self,
+        requester: &Requester,
         node: FuseNodeId,
         attr: &Attr,
         ticket: Ticket,
         limit: Duration,
     ) -> Duration {
         // The reply to a probe may repeat an earlier reply, so it must not be cached.
-        if self.may_be_stale(node) || self.serves_probe() {
+        if self.may_be_stale(node) || self.serves_probe(requester) {
             return Duration::ZERO;
         }
         self.table.lock().grant_attributes((node, attr), ticket, limit.min(self.timeout_limit()), self.now())

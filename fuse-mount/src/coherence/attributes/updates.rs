@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use fs_core::types::attr::{Attr, SetAttr};
-use fuse::{Attributes, Entry, Errno, FuseNodeId, Process, requester};
+use fuse::{Attributes, Entry, Errno, FuseNodeId, Process, Requester};
 
 use super::cached::CachedAttributes;
 use super::size::SizeEffect;
@@ -56,19 +56,19 @@ impl UpdateGuard<'_> {
     }
 
     /// Records that the request succeeded, and that the kernel will apply all of `attr`.
-    pub(crate) fn replies_with(self, attr: &Attr) {
+    pub(crate) fn replies_with(self, requester: &Requester, attr: &Attr) {
         let change = self.cache.with_attributes(self.node, |cached| {
             cached.note_access(attr);
             cached.is_owner_exact = true;
             cached.access_replied = cached.access_changes;
             cached.access_changes
         });
-        if let Some(change) = change.filter(|_| requester::thread() != 0) {
+        if let Some(change) = change.filter(|_| requester.thread != 0) {
             let threads = &mut self.cache.table.lock().attributes.unapplied;
             if threads.len() >= THREADS_MAX {
                 threads.clear();
             }
-            threads.insert(requester::thread(), (self.node, change));
+            threads.insert(requester.thread, (self.node, change));
         }
         self.succeeded(SizeEffect::Exactly(attr.size_bytes));
     }
@@ -89,9 +89,14 @@ impl Drop for UpdateGuard<'_> {
 
 impl KernelCache {
     /// Begins a request that holds the kernel's inode lock, and whose reply will have at most `effect`.
-    pub(in super::super) fn begin_update(&self, node: FuseNodeId, effect: SizeEffect) -> UpdateGuard<'_> {
-        let thread = requester::thread();
-        let sequence = requester::intent().sequence;
+    pub(in super::super) fn begin_update(
+        &self,
+        requester: &Requester,
+        node: FuseNodeId,
+        effect: SizeEffect,
+    ) -> UpdateGuard<'_> {
+        let thread = requester.thread;
+        let sequence = requester.intent.sequence;
         self.table.lock().confirm_replacement(thread);
         let begin = |cached: &mut CachedAttributes| {
             (cached.size.begin(thread, sequence, effect), cached.size.pending_change().is_some())
@@ -118,10 +123,10 @@ impl KernelCache {
 
 impl Coherence {
     /// Begins a SETATTR, a LINK or a CREATE of an existing file: the kernel applies their replies unconditionally.
-    pub fn replace_attributes(&self, node: FuseNodeId) -> Replacement<'_> {
+    pub fn replace_attributes(&self, requester: &Requester, node: FuseNodeId) -> Replacement<'_> {
         Replacement {
             coherence: self,
-            update: self.shared().map(|cache| cache.begin_update(node, SizeEffect::Unknown)),
+            update: self.shared().map(|cache| cache.begin_update(requester, node, SizeEffect::Unknown)),
         }
     }
 
@@ -160,18 +165,18 @@ impl Replacement<'_> {
     }
 
     /// Builds the reply to SETATTR.
-    pub fn into_attributes(self, attr: Attr) -> Attributes {
+    pub fn into_attributes(self, requester: &Requester, attr: Attr) -> Attributes {
         if let Some(update) = self.update {
-            update.replies_with(&attr);
+            update.replies_with(requester, &attr);
         }
         let limit = self.coherence.shared().filter(|_| mutant!(CacheReplacement));
         Attributes { attr, valid: limit.map_or(self.coherence.plain_timeout(), |cache| cache.timeout_limit()) }
     }
 
     /// Builds the reply to LINK or CREATE. It consumes a reference to the inode.
-    pub fn into_entry(self, attr: Attr) -> Entry {
-        let reply = self.coherence.entry(attr, Ticket::default(), Duration::ZERO);
-        self.into_attributes(attr);
+    pub fn into_entry(self, requester: &Requester, attr: Attr) -> Entry {
+        let reply = self.coherence.entry(requester, attr, Ticket::default(), Duration::ZERO);
+        self.into_attributes(requester, attr);
         reply
     }
 }

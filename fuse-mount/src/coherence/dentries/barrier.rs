@@ -12,7 +12,7 @@ use fs_core::error::FsError;
 use fs_core::fs::Fs;
 use fs_core::types::addr::InodeNo;
 use fs_core::types::attr::Attr;
-use fuse::{FuseNodeId, requester};
+use fuse::{FuseNodeId, Requester};
 use futures_util::FutureExt;
 
 use super::blockage::{InvalidationOutcome, Outdated};
@@ -29,13 +29,14 @@ impl KernelCache {
     /// Those of reading the directory.
     pub(in super::super) async fn directory_barrier(
         self: &Arc<Self>,
+        requester: &Requester,
         fs: &Fs,
         (node, attr): (FuseNodeId, &Attr),
         ticket: Ticket,
         is_lookup: bool,
     ) -> Result<(), FsError> {
         let Some(checker) = self.table.lock().barrier_lock(node) else { return Ok(()) };
-        if self.serves_probe() || mutant!(SkipDirectoryBarrier) {
+        if self.serves_probe(requester) || mutant!(SkipDirectoryBarrier) {
             return Ok(());
         }
         // The check of a LOOKUP could not end here, and the GETATTR after it would have to repeat it.
@@ -50,9 +51,9 @@ impl KernelCache {
             let (change, _) = self.last_change(node);
             let invalidate = |dentries, expiry| {
                 let outdated = Outdated { dentries, expiry, change };
-                Box::pin(self.invalidate_dentries(fs, attr.ino, outdated, exemption.clone()))
+                Box::pin(self.invalidate_dentries(requester, fs, attr.ino, outdated, exemption.clone()))
             };
-            let step = self.table.lock().next_step(node, requester::thread(), self.now());
+            let step = self.table.lock().next_step(node, requester.thread, self.now());
             match step {
                 None => return Ok(()),
                 Some(BarrierStep::Compare(mut suspects)) => {

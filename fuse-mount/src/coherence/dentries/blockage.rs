@@ -13,7 +13,7 @@ use std::time::Duration;
 use fs_core::error::FsError;
 use fs_core::fs::Fs;
 use fs_core::types::addr::InodeNo;
-use fuse::{FuseNodeId, NO_NAME};
+use fuse::{FuseNodeId, NO_NAME, Requester};
 use futures_util::FutureExt;
 use parking_lot::Mutex;
 
@@ -59,6 +59,7 @@ impl KernelCache {
     /// Those of reading the directory. `Stale` if only an error can make the holder release the inode lock.
     pub(super) async fn invalidate_dentries(
         self: &Arc<Self>,
+        requester: &Requester,
         fs: &Fs,
         directory: InodeNo,
         outdated: Outdated,
@@ -109,7 +110,7 @@ impl KernelCache {
             let force = async {
                 let Some(changed) = changed else { return false };
                 self.await_appliers(kernel, node).await;
-                self.force_lookups(kernel, node, &changed, change, is_blocked).await
+                self.force_lookups(requester, kernel, node, &changed, change, is_blocked).await
             };
             tokio::select! {
                 biased;

@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use fuse::{FuseNodeId, requester};
+use fuse::{FuseNodeId, Requester};
 
 use super::directory::{DentryRecord, ReplyEffect, UnappliedChange};
 use super::state::DentryKey;
@@ -106,14 +106,18 @@ impl CacheTable {
 
 impl Coherence {
     /// Begins a local change of directory entries. Dropping the result ends it, which must precede the reply.
-    pub fn begin_change<'a, const N: usize>(&'a self, entries: [DentryKey<'a>; N]) -> EntryChange<'a, N> {
+    pub fn begin_change<'a, const N: usize>(
+        &'a self,
+        requester: &'a Requester,
+        entries: [DentryKey<'a>; N],
+    ) -> EntryChange<'a, N> {
         let mut entries = entries.map(|(parent, name)| ChangingEntry { parent, name, record: None });
         let begin =
-            |cache: &Arc<KernelCache>| cache.table.lock().begin_change(&mut entries, requester::thread(), cache.now());
+            |cache: &Arc<KernelCache>| cache.table.lock().begin_change(&mut entries, requester.thread, cache.now());
         let began = self.shared().and_then(begin);
         let has_dentry = entries.iter().any(|entry| entry.record.is_some());
         let stored = entries.each_ref().map(|entry| entry.record.as_ref()?.stored.clone());
-        EntryChange { coherence: self, began, entries, stored, has_dentry, has_succeeded: false }
+        EntryChange { coherence: self, requester, began, entries, stored, has_dentry, has_succeeded: false }
     }
 
     /// Whether this node has just removed a file of this name, as a database does with its rollback journal.
@@ -125,6 +129,7 @@ impl Coherence {
 /// A local change of directory entries. Unless one of its methods is called, the change counts as failed.
 pub struct EntryChange<'a, const N: usize> {
     coherence: &'a Coherence,
+    requester: &'a Requester,
     entries: [ChangingEntry<'a>; N],
     began: Option<Ticket>,
     /// Keeps these dentries in the ledger until the reply, because the kernel keeps them if the daemon exits before
@@ -184,19 +189,18 @@ impl<const N: usize> Drop for EntryChange<'_, N> {
         if let Some(cache) = self.coherence.shared() {
             // A failed request may still have changed the directory.
             let began = self.began.filter(|_| self.has_succeeded);
-            let thread = requester::thread();
             let now = cache.now();
             let mut table = cache.table.lock();
             let unsent = self.entries.each_ref().map(|entry| {
                 Some(table.directory_mut(entry.parent).filter(|_| self.has_dentry)?.note_applier(
-                    thread,
+                    self.requester,
                     ReplyEffect::Locked,
                     now,
                 ))
             });
             let unchecked = table.end_change(&self.entries, began, now);
             drop(table);
-            requester::keep_until_reply(Box::new((unsent, self.stored.each_mut().map(Option::take))));
+            self.requester.keep_until_reply(Box::new((unsent, self.stored.each_mut().map(Option::take))));
             for node in unchecked {
                 self.coherence.invalidate_attributes(node);
             }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use fs_core::dir::Link;
 use fs_core::types::attr::FileKind;
-use fuse::{FuseNodeId, requester};
+use fuse::{FuseNodeId, Requester};
 use futures_util::future::Shared;
 use parking_lot::Mutex;
 
@@ -189,8 +189,8 @@ pub(super) struct CachedDirectory {
 
 impl CachedDirectory {
     /// Records the reply to the running request of `thread`. Keep the result until the reply is sent.
-    pub(super) fn note_applier(&mut self, thread: u32, mut effect: ReplyEffect, now: CacheTime) -> Arc<()> {
-        let request = requester::intent().sequence;
+    pub(super) fn note_applier(&mut self, requester: &Requester, mut effect: ReplyEffect, now: CacheTime) -> Arc<()> {
+        let (thread, request) = (requester.thread, requester.intent.sequence);
         if thread == 0 && effect == ReplyEffect::Renewing {
             self.hidden_renewals_until = now + GRACE;
             effect = ReplyEffect::Locked;

@@ -15,7 +15,7 @@ use std::sync::atomic::{AtomicI32, Ordering};
 use std::time::Duration;
 
 use fs_core::types::attr::FileKind;
-use fuse::{Attributes, Entry, Errno, FuseNodeId};
+use fuse::{Attributes, Entry, Errno, FuseNodeId, Requester};
 use futures_util::future::join_all;
 use parking_lot::Mutex;
 
@@ -76,6 +76,7 @@ impl KernelCache {
     /// `change`. Returns whether the request that needs them invalidated may proceed.
     pub(super) async fn force_lookups(
         &self,
+        requester: &Requester,
         kernel: &dyn Kernel,
         node: FuseNodeId,
         changed: &Dentries,
@@ -86,7 +87,8 @@ impl KernelCache {
             if !is_needed() {
                 return false;
             }
-            let lookups = join_all(batch.iter().map(|dentry| self.force_lookup(kernel, node, dentry, change)));
+            let lookups =
+                join_all(batch.iter().map(|dentry| self.force_lookup(requester, kernel, node, dentry, change)));
             let Some(results) = self.while_serving(lookups).await else {
                 // The connection has been handed over, so the kernel gets no reply that could rely on these dentries.
                 // The next daemon checks them again.
@@ -102,6 +104,7 @@ impl KernelCache {
     /// Returns whether the dentry is unusable now.
     async fn force_lookup(
         &self,
+        requester: &Requester,
         kernel: &dyn Kernel,
         node: FuseNodeId,
         dentry @ (name, record): &(Box<[u8]>, DentryRecord),
@@ -109,7 +112,7 @@ impl KernelCache {
     ) -> bool {
         let target = Mutex::new(self.table.lock().cached_target(node, record, self.now()));
         let lookup = ForcedLookup { name: name.clone(), target, checks: AtomicI32::new(0) };
-        let Some(probe) = self.new_probe(0, node, Action::Nothing, Some(lookup)) else { return false };
+        let Some(probe) = self.new_probe(requester, 0, node, Action::Nothing, Some(lookup)) else { return false };
         let is_unusable = kernel.force_lookup(probe).await;
         if is_unusable {
             self.table.lock().note_unusable(node, std::slice::from_ref(dentry), change);
@@ -125,8 +128,12 @@ impl KernelCache {
     }
 
     /// The reply to the running GETATTR, if it is a forced lookup's permission check of its directory.
-    pub(in super::super) fn forced_getattr_reply(&self, node: FuseNodeId) -> Option<Result<Attributes, Errno>> {
-        let probe = self.running_probe().filter(|probe| probe.node == node)?;
+    pub(in super::super) fn forced_getattr_reply(
+        &self,
+        requester: &Requester,
+        node: FuseNodeId,
+    ) -> Option<Result<Attributes, Errno>> {
+        let probe = self.running_probe(requester).filter(|probe| probe.node == node)?;
         let is_first_check = probe.lookup.as_ref()?.checks.fetch_add(1, Ordering::SeqCst) == 0;
         if is_first_check {
             // This makes the kernel repeat the call, and revalidate the dentry.
@@ -144,9 +151,9 @@ impl KernelCache {
 
 impl Coherence {
     /// The reply to the running LOOKUP of `name`, if it belongs to a forced lookup.
-    pub fn forced_lookup_reply(&self, name: &[u8]) -> Option<Result<Entry, Errno>> {
+    pub fn forced_lookup_reply(&self, requester: &Requester, name: &[u8]) -> Option<Result<Entry, Errno>> {
         let cache = self.shared()?;
-        let probe = cache.running_probe()?;
+        let probe = cache.running_probe(requester)?;
         let lookup = probe.lookup.as_ref()?;
         if lookup.is_revalidating() && name == &*lookup.name {
             let target = lookup.target.lock().take();
@@ -158,9 +165,9 @@ impl Coherence {
 
     /// Whether the running request is a probe's permission check of `node` that needs no ACL. A capability passes it,
     /// or else the probe could not open its inode by handle anyway.
-    pub fn serves_privileged_check(&self, node: FuseNodeId) -> bool {
+    pub fn serves_privileged_check(&self, requester: &Requester, node: FuseNodeId) -> bool {
         let Some(cache) = self.shared() else { return false };
-        let is_forced = cache.running_probe().is_some_and(|probe| probe.lookup.is_some());
-        is_forced && rustix::process::geteuid().is_root() || cache.serves_probe_of_other(node)
+        let is_forced = cache.running_probe(requester).is_some_and(|probe| probe.lookup.is_some());
+        is_forced && rustix::process::geteuid().is_root() || cache.serves_probe_of_other(requester, node)
     }
 }

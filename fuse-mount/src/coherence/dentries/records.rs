@@ -5,7 +5,7 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use fs_core::types::attr::{Attr, FileKind};
-use fuse::{FuseNodeId, requester};
+use fuse::{FuseNodeId, Requester};
 
 use super::directory::{CachedDirectory, DentryRecord, ReplyEffect};
 use super::forced::NEGATIVE_MAX;
@@ -173,6 +173,7 @@ impl Coherence {
     /// negative dentry.
     pub(in super::super) fn dentry_timeout(
         &self,
+        requester: &Requester,
         name: DentryKey<'_>,
         target: Option<(FuseNodeId, &Attr)>,
         ticket: Ticket,
@@ -181,7 +182,7 @@ impl Coherence {
             return self.plain_timeout();
         };
         let limit = cache.timeout_limit();
-        let thread = requester::thread();
+        let thread = requester.thread;
         let now = cache.now();
         let mut table = cache.table.lock();
         let timeout = table.grant_dentry(name, target, (ticket, thread), limit, now);
@@ -191,7 +192,7 @@ impl Coherence {
             _ => ReplyEffect::Locked,
         };
         if let Some(directory) = table.directory_mut(name.0).filter(|_| effect != ReplyEffect::None || thread != 0) {
-            requester::keep_until_reply(Box::new(directory.note_applier(thread, effect, now)));
+            requester.keep_until_reply(Box::new(directory.note_applier(requester, effect, now)));
         }
         if timeout.is_zero() {
             return timeout;

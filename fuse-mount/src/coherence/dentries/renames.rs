@@ -13,7 +13,7 @@
 use std::hash::BuildHasher;
 
 use fs_core::types::attr::{Attr, FileKind};
-use fuse::{FuseNodeId, requester};
+use fuse::{FuseNodeId, Requester};
 use futures_util::future::OptionFuture;
 
 use super::directory::CheckState;
@@ -163,11 +163,12 @@ impl KernelCache {
     /// thread to see whether that is in a rename.
     pub(in super::super) async fn decide_lookup(
         &self,
+        requester: &Requester,
         name: DentryKey<'_>,
         attr: &Attr,
         began: CacheTime,
     ) -> LookupDecision {
-        let thread = requester::thread();
+        let thread = requester.thread;
         let node = FuseNodeId(attr.ino.get());
         let is_entry = !matches!(name.1, b"." | b"..");
         let (is_repetition, has_old_name, is_contended, is_ambiguous) = {
@@ -183,7 +184,7 @@ impl KernelCache {
             let is_contended = has_old_name && (table.is_contended(node, now) || table.is_contended(name.0, now));
             let is_ambiguous = is_contended
                 || now >= began + GRACE / 2
-                || table.may_continue_call(thread, name, requester::intent().sequence);
+                || table.may_continue_call(thread, name, requester.intent.sequence);
             (is_repetition, has_old_name, is_contended, is_ambiguous && !is_repetition)
         };
         let is_moved = has_old_name && (attr.nlink == 1 || attr.kind == FileKind::Directory);

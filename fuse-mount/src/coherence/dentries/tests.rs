@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use fs_core::types::addr::InodeNo;
 use fs_core::types::attr::{Attr, FileKind, Timestamp};
-use fuse::FuseNodeId;
+use fuse::requester::Intent;
+use fuse::{FuseNodeId, Requester};
 
 use super::changes::ChangingEntry;
 use super::checks::BarrierStep;
@@ -110,7 +111,11 @@ fn a_reply_that_overlaps_a_demotion_gets_no_timeout() {
 fn a_thread_that_opens_the_file_has_applied_its_lookup() {
     let mut mount = Mount::new();
     assert!(mount.look_up("f", A_FILE));
-    mount.table.track_directory(DIR).note_applier(THREAD, ReplyEffect::Renewing, mount.now);
+    mount.table.track_directory(DIR).note_applier(
+        &Requester::new(THREAD, Intent::default()),
+        ReplyEffect::Renewing,
+        mount.now,
+    );
     let is_applier = |mount: &Mount| mount.table.directory(DIR).unwrap().appliers.contains_key(&THREAD);
     mount.table.note_opener(FILE, THREAD + 1);
     assert!(is_applier(&mount), "another thread's open proves nothing");

@@ -7,7 +7,7 @@
 
 use std::sync::Arc;
 
-use fuse::{FuseNodeId, requester};
+use fuse::{FuseNodeId, Requester};
 
 use crate::coherence::cache::KernelCache;
 use crate::coherence::kernel::Destination;
@@ -61,11 +61,12 @@ impl KernelCache {
     /// the daemon cannot see its thread.
     pub(super) async fn destinations(
         self: &Arc<Self>,
+        requester: &Requester,
         node: FuseNodeId,
         offset: u64,
         len: usize,
     ) -> Option<Vec<Destination>> {
-        let (kernel, thread) = self.kernel().zip(Some(requester::thread()).filter(|thread| *thread != 0))?;
+        let (kernel, thread) = self.kernel().zip(Some(requester.thread).filter(|thread| *thread != 0))?;
         if mutant!(IgnoreReadDestination) {
             return None;
         }
@@ -76,25 +77,31 @@ impl KernelCache {
             is_undisturbed
         };
         if is_undisturbed {
-            requester::keep_until_reply(Box::new(PendingReadReply(Arc::clone(self))));
+            requester.keep_until_reply(Box::new(PendingReadReply(Arc::clone(self))));
             return None;
         }
         self.while_serving(kernel.read_destination(thread, node, offset, len)).await
     }
 
     /// Whether a direct READ goes to a mapping whose pages were dropped before this daemon took over.
-    pub(super) async fn has_lost_buffer(&self, node: FuseNodeId, offset: u64, len: usize) -> bool {
+    pub(super) async fn has_lost_buffer(
+        &self,
+        requester: &Requester,
+        node: FuseNodeId,
+        offset: u64,
+        len: usize,
+    ) -> bool {
         let is_inherited =
-            (1..=self.table.lock().pages.direct_reads.last_inherited).contains(&requester::intent().sequence);
+            (1..=self.table.lock().pages.direct_reads.last_inherited).contains(&requester.intent.sequence);
         let Some(kernel) = self.kernel().filter(|_| is_inherited) else { return false };
-        let found = self.while_serving(kernel.read_destination(requester::thread(), node, offset, len)).await;
+        let found = self.while_serving(kernel.read_destination(requester.thread, node, offset, len)).await;
         found.is_some_and(|parts| !parts.is_empty())
     }
 
-    pub(super) fn end_disturbed_read(&self) {
+    pub(super) fn end_disturbed_read(&self, requester: &Requester) {
         let reads = &mut self.table.lock().pages.direct_reads;
         if reads.disturbances == 0 && reads.undisturbed.len() < THREADS_MAX {
-            reads.undisturbed.insert(requester::thread());
+            reads.undisturbed.insert(requester.thread);
         }
     }
 }

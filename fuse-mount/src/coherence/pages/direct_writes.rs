@@ -3,7 +3,7 @@
 //! From Linux 6.9, the kernel completes a cached open only after the file's parallel writes, and no signal ends that
 //! wait. The OPEN therefore waits for them first, in case they are blocked by a freeze or a failed node.
 
-use fuse::{Errno, FuseNodeId, requester};
+use fuse::{Errno, FuseNodeId, Requester};
 use futures_util::FutureExt;
 
 use crate::coherence::cache::KernelCache;
@@ -24,8 +24,8 @@ impl Drop for ParallelWrite<'_> {
 
 impl KernelCache {
     /// Records the running request as a parallel write up to `end`.
-    pub(super) fn begin_parallel_write(&self, node: FuseNodeId, end: u64) -> ParallelWrite<'_> {
-        let sequence = requester::intent().sequence;
+    pub(super) fn begin_parallel_write(&self, requester: &Requester, node: FuseNodeId, end: u64) -> ParallelWrite<'_> {
+        let sequence = requester.intent.sequence;
         self.with_file(node, |file| file.parallel_writes.insert(sequence));
         self.with_attributes(node, |cached| cached.size.note_parallel_write(end));
         ParallelWrite { cache: self, node, sequence }

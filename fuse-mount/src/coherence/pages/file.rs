@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::ops::Range;
 
-use fuse::FuseNodeId;
+use fuse::{FuseNodeId, Requester};
 use tokio::sync::oneshot;
 
 use super::ranges::{ALL, RangeSuperset, overlap, pages_of};
@@ -120,10 +120,10 @@ impl CachedFile {
     }
 
     /// Records that a reply to `shrinker` may lower `i_size` to `size`. The kernel zeroes the rest of that folio.
-    pub(crate) fn note_shrinking(&mut self, size: u64, shrinker: Shrinker) {
+    pub(crate) fn note_shrinking(&mut self, requester: &Requester, size: u64, shrinker: Shrinker) {
         let rest = self.rest_of_folio(size);
         if self.mappers > 0 && !rest.is_empty() {
-            self.zeroings.note_shrinking(rest, shrinker);
+            self.zeroings.note_shrinking(requester, rest, shrinker);
         }
     }
 

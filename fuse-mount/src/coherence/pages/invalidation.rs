@@ -8,7 +8,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use fs_core::glock::service::{self, Done};
-use fuse::FuseNodeId;
+use fuse::requester::Intent;
+use fuse::{FuseNodeId, Requester};
 use futures_util::future::OptionFuture;
 
 use super::STUCK_AFTER;
@@ -148,7 +149,9 @@ impl PageInvalidation {
         let may_hold_back = cache.file_matches(node, |file| file.mappers > 0)
             && (cache.has_writeback(node) || cache.is_replacing(node));
         if self.passes_inode_lock && may_hold_back && !mutant!(SkipHeldWriteback) {
-            let mut passed = std::pin::pin!(cache.probe(node, Action::PassInodeLock));
+            // `fs-core` starts invalidations too. The probe may find the inode among the thread's descriptors.
+            let requester = Requester::new(fuse::polled::thread(), Intent::default());
+            let mut passed = std::pin::pin!(cache.probe(&requester, node, Action::PassInodeLock));
             while cache.clock.timeout(SYNC_MAX, &mut passed).await.is_none() && cache.is_truncating(node) {}
             OptionFuture::from(kernel.await_writeback(node, range)).await;
         }

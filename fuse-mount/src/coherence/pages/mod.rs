@@ -40,7 +40,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use fuse::{Errno, FuseNodeId, requester};
+use fuse::{Errno, FuseNodeId, Requester};
 use futures_util::future::join_all;
 use futures_util::{FutureExt, StreamExt};
 
@@ -110,12 +110,12 @@ impl KernelCache {
     }
 
     /// Records that the kernel is about to cache `range`. The caller holds the glock.
-    pub fn cache_pages(&self, node: FuseNodeId, range: Range<u64>) {
+    /// `is_write`: the pages are those of a write-through.
+    pub fn cache_pages(&self, node: FuseNodeId, range: Range<u64>, is_write: bool) {
         self.table.lock().with_file(node, |file, is_frozen| {
             // A write brings only whole pages up to date. It keeps any other page that is not cached yet locked until
             // its reply, so an invalidation of that page can wait for one write after the other. A short wait is
             // useful, because the kernel sends the rest of an unaligned write next.
-            let is_write = requester::intent().is_write_through;
             // The write has an invalidation of its own.
             file.overtaking_writes += usize::from(is_write && file.invalidations > 1);
             let omits_parts = is_write && (is_frozen || file.overtaking_writes > OVERTAKING_WRITES_MAX);
@@ -166,11 +166,11 @@ impl KernelCache {
     }
 
     /// Counts a new open file description, and ends a long timeout of the file's attributes.
-    pub(super) fn open(&self, node: FuseNodeId) {
+    pub(super) fn open(&self, requester: &Requester, node: FuseNodeId) {
         let mut table = self.table.lock();
         table.with_file(node, |file, _| file.opens += 1);
         if let Some(cached) = &mut table.track(node).attributes {
-            cached.size.note_new_call(requester::thread());
+            cached.size.note_new_call(requester.thread);
         }
         let is_retained = table.note_open(node) && !mutant!(RetainOpenFile);
         drop(table);

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use fs_core::glock::interrupt;
-use fuse::{Errno, FuseNodeId, requester};
+use fuse::{Errno, FuseNodeId, Requester};
 use tokio::sync::oneshot;
 
 use super::file::{CachedFile, ParkedRead};
@@ -118,6 +118,7 @@ impl KernelCache {
     /// mapping](KernelCache::save_stores).
     pub(super) async fn begin_read(
         self: &Arc<Self>,
+        requester: &Requester,
         node: FuseNodeId,
         range: Range<u64>,
     ) -> Result<AdmittedRead, Errno> {
@@ -125,7 +126,7 @@ impl KernelCache {
             tracing::debug!(inode = node.0, reason = "it would overwrite stores to a mapping", "READ refused");
             return Err(Errno::INTR);
         }
-        let thread = requester::thread();
+        let thread = requester.thread;
         loop {
             let admitted = self.table.lock().with_file(node, |file, is_frozen| {
                 file.note_empty(&range);

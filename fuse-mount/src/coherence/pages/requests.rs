@@ -10,8 +10,8 @@ use fs_core::fs::ReadData;
 use fs_core::ops::data::ReadKind;
 use fs_core::types::addr::InodeNo;
 use fs_core::types::attr::{Caller, WriteFlags};
-use fuse::requester::{self, AccessMode};
-use fuse::{Errno, FuseNodeId, Process, Reader};
+use fuse::requester::AccessMode;
+use fuse::{Errno, FuseNodeId, Process, Reader, Requester};
 
 use super::invalidation::PageInvalidation;
 use super::ranges::ALL;
@@ -23,8 +23,8 @@ use crate::coherence::kernel::Destination;
 use crate::coherence::kernel_versions::MmapSupport;
 use crate::coherence::{CachePolicy, Coherence};
 
-fn unless_direct(kind: ReadKind) -> ReadKind {
-    if requester::intent().is_direct { ReadKind::Direct } else { kind }
+fn unless_direct(requester: &Requester, kind: ReadKind) -> ReadKind {
+    if requester.intent.is_direct { ReadKind::Direct } else { kind }
 }
 
 /// A change of a file's content that bypasses the page cache. Drop it just before the reply.
@@ -65,21 +65,28 @@ impl Coherence {
     }
 
     /// Serves READ.
-    pub async fn read(&self, ino: InodeNo, offset: u64, len: u32, reader: Reader) -> Result<ReadData, Errno> {
+    pub async fn read(
+        &self,
+        requester: &Requester,
+        ino: InodeNo,
+        offset: u64,
+        len: u32,
+        reader: Reader,
+    ) -> Result<ReadData, Errno> {
         let Some(cache) = self.shared() else {
-            let kind = unless_direct(ReadKind::Cached);
-            return self.fs.read_with(ino, offset, len, kind, requester::atime()).await.map_err(Errno::from);
+            let kind = unless_direct(requester, ReadKind::Cached);
+            return self.fs.read_with(ino, offset, len, kind, requester.atime()).await.map_err(Errno::from);
         };
         let range = offset..offset.saturating_add(len.into());
         if reader == Reader::Process {
-            return self.read_directly(cache, ino, range, len).await;
+            return self.read_directly(requester, cache, ino, range, len).await;
         }
         let node = FuseNodeId(ino.get());
         let mut blocked_since = None;
         loop {
-            let reading = cache.begin_read(node, range.clone()).await?;
+            let reading = cache.begin_read(requester, node, range.clone()).await?;
             // A read-only open has counted as an access already.
-            let intent = requester::intent();
+            let intent = requester.intent;
             let data = if reading.is_writable && intent.access != AccessMode::Read && !intent.keeps_atime {
                 self.fs.access_pages(ino, offset, len).await?
             } else {
@@ -87,7 +94,7 @@ impl Coherence {
             };
             let is_ready = tokio::select! {
                 biased;
-                is_ready = self.prepare_read_reply(&reading, ino, &data) => Some(is_ready?),
+                is_ready = self.prepare_read_reply(requester, &reading, ino, &data) => Some(is_ready?),
                 () = reading.until_overdue() => None,
             };
             match is_ready {
@@ -99,21 +106,30 @@ impl Coherence {
     }
 
     /// Waits until the kernel's `i_size` fits `data`. Returns false if a local resize prevents that.
-    async fn prepare_read_reply(&self, reading: &AdmittedRead, ino: InodeNo, data: &[u8]) -> Result<bool, Errno> {
+    async fn prepare_read_reply(
+        &self,
+        requester: &Requester,
+        reading: &AdmittedRead,
+        ino: InodeNo,
+        data: &[u8],
+    ) -> Result<bool, Errno> {
         let AdmittedRead { cache, node, range, is_writable } = reading;
         let end = range.start.saturating_add(data.len() as u64);
         cache.note_read(*node, end);
-        if end < range.end && !cache.short_read(&self.fs, ino, end).await? {
+        if end < range.end && !cache.short_read(requester, &self.fs, ino, end).await? {
             return Ok(false);
         }
         if *is_writable {
-            cache.prepare_writable_read(&self.fs, ino, (range.start, data), self.may_write_through()).await?;
+            cache
+                .prepare_writable_read(requester, &self.fs, ino, (range.start, data), self.may_write_through())
+                .await?;
         }
         Ok(true)
     }
 
     async fn read_directly(
         &self,
+        requester: &Requester,
         cache: &Arc<KernelCache>,
         ino: InodeNo,
         range: Range<u64>,
@@ -126,14 +142,18 @@ impl Coherence {
         {
             cache.write_back_mappings(node, &range).await;
         }
-        let data =
-            self.fs.read_with(ino, range.start, len, unless_direct(ReadKind::Uncached), requester::atime()).await?;
+        let data = self
+            .fs
+            .read_with(ino, range.start, len, unless_direct(requester, ReadKind::Uncached), requester.atime())
+            .await?;
         // The mapped file may be stale, or have lost changes in the earlier daemon's crash. Only a new page fault
         // detects that, so the process must repeat its read.
-        if cache.has_lost_buffer(node, range.start, data.len()).await {
+        if cache.has_lost_buffer(requester, node, range.start, data.len()).await {
             return Err(Errno::INTR);
         }
-        let Some(destinations) = cache.destinations(node, range.start, data.len()).await else { return Ok(data) };
+        let Some(destinations) = cache.destinations(requester, node, range.start, data.len()).await else {
+            return Ok(data);
+        };
         for Destination { ino, offset, part } in destinations {
             let index = |at: u64| usize::try_from(at).unwrap_or(usize::MAX);
             let Some((ino, part)) = InodeNo::new(ino).zip(data.get(index(part.start)..index(part.end))) else {
@@ -145,7 +165,7 @@ impl Coherence {
             // The ledger has no record of this change, so a crash must not lose it.
             self.fs.write_back(ino, offset, part.to_vec(), WriteFlags { sync: true, ..WriteFlags::default() }).await?;
         }
-        cache.end_disturbed_read();
+        cache.end_disturbed_read(requester);
         Ok(data)
     }
 
@@ -192,13 +212,19 @@ impl Coherence {
 
     /// Begins a request that may extend the file to `end`, and that changes `excluded` without going through the page
     /// cache.
-    pub async fn begin_overwrite(&self, node: FuseNodeId, end: u64, excluded: Option<Range<u64>>) -> Overwrite<'_> {
+    pub async fn begin_overwrite(
+        &self,
+        requester: &Requester,
+        node: FuseNodeId,
+        end: u64,
+        excluded: Option<Range<u64>>,
+    ) -> Overwrite<'_> {
         // A write with `O_DIRECT` may be asynchronous, and then holds no inode lock.
-        let lock = if requester::intent().is_direct { None } else { self.hold_inode_lock(node) };
+        let lock = if requester.intent.is_direct { None } else { self.hold_inode_lock(node) };
         let mut update = None;
         if let Some(cache) = self.shared() {
             cache.yield_to_barrier(node).await;
-            update = Some(cache.begin_update(node, SizeEffect::AtLeast(end)));
+            update = Some(cache.begin_update(requester, node, SizeEffect::AtLeast(end)));
         }
         let mut invalidation = None;
         if let Some(range) = excluded {
@@ -216,6 +242,7 @@ impl Coherence {
     /// Serves WRITE.
     pub async fn write(
         &self,
+        requester: &Requester,
         ino: InodeNo,
         (offset, data): (u64, Vec<u8>),
         flags: WriteFlags,
@@ -226,18 +253,19 @@ impl Coherence {
         let node = FuseNodeId(ino.get());
         let end = offset.saturating_add(data.len() as u64);
         if flags.from_cache {
-            return self.write_back(ino, offset..end, data, flags).await;
+            return self.write_back(requester, ino, offset..end, data, flags).await;
         }
-        let is_data_sync = requester::intent().is_data_sync;
+        let is_data_sync = requester.intent.is_data_sync;
         let flags = WriteFlags { sync: flags.sync && !is_data_sync, ..flags };
-        let cached = self.shared().filter(|_| requester::intent().is_write_through);
+        let cached = self.shared().filter(|_| requester.intent.is_write_through);
         let excluded = cached.is_none().then_some(if flags.append { ALL } else { offset..end });
-        let is_parallel = requester::intent().is_direct && self.has_parallel_writes();
-        let _parallel = self.shared().filter(|_| is_parallel).map(|cache| cache.begin_parallel_write(node, end));
-        let mut guard = self.begin_overwrite(node, end, excluded).await;
+        let is_parallel = requester.intent.is_direct && self.has_parallel_writes();
+        let _parallel =
+            self.shared().filter(|_| is_parallel).map(|cache| cache.begin_parallel_write(requester, node, end));
+        let mut guard = self.begin_overwrite(requester, node, end, excluded).await;
         let written = match cached {
             Some(cache) if !mutant!(LoseWrittenPages) => {
-                self.write_through(cache, ino, (offset, data), flags, process.caller).await
+                self.write_through(requester, cache, ino, (offset, data), flags, process.caller).await
             }
             _ => self.fs.write(ino, offset, data, flags, process.caller).await.map_err(Errno::from),
         };
@@ -285,6 +313,7 @@ impl Coherence {
 
     async fn write_through(
         &self,
+        requester: &Requester,
         cache: &Arc<KernelCache>,
         ino: InodeNo,
         (offset, data): (u64, Vec<u8>),
@@ -292,9 +321,11 @@ impl Coherence {
         caller: Caller,
     ) -> Result<u32, Errno> {
         let node = FuseNodeId(ino.get());
-        let beyond_size = cache.cached_beyond_size(node, &(offset..offset.saturating_add(data.len() as u64))).await?;
-        let restored = cache.restore_zeroed(node, (offset, &data), beyond_size.clone(), flags.append).await?;
-        let mut write = cache.begin_write_through(node, offset, &data, beyond_size.as_ref()).await;
+        let beyond_size =
+            cache.cached_beyond_size(requester, node, &(offset..offset.saturating_add(data.len() as u64))).await?;
+        let restored =
+            cache.restore_zeroed(requester, node, (offset, &data), beyond_size.clone(), flags.append).await?;
+        let mut write = cache.begin_write_through(requester, node, offset, &data, beyond_size.as_ref()).await;
         // If O_APPEND was set after the open, the kernel's `i_size` may be outdated.
         if flags.append || restored.is_some() {
             write.mark_suspect();
@@ -311,6 +342,7 @@ impl Coherence {
     /// Serves the writeback of a mapping.
     async fn write_back(
         &self,
+        requester: &Requester,
         ino: InodeNo,
         range: Range<u64>,
         mut data: Vec<u8>,
@@ -347,7 +379,7 @@ impl Coherence {
             cache.invalidate_tail(node, range.end - 1);
         }
         if self.may_write_through() {
-            cache.settle_zeroings(node).await;
+            cache.settle_zeroings(requester, node).await;
         }
         if is_complete { Ok(written.len) } else { Err(Errno::IO) }
     }

@@ -3,7 +3,7 @@
 use std::io::{PipeReader, Read};
 use std::pin::pin;
 
-use fuse::Notifier;
+use fuse::{Notifier, Requester};
 use futures_util::poll;
 
 use super::*;
@@ -46,7 +46,7 @@ fn blocked() -> (Arc<KernelCache>, PipeReader) {
     while rustix::io::write(&kernel, &[0; 4096]).is_ok() {}
     rustix::io::ioctl_fionbio(&kernel, false).unwrap();
     connect_to(&pages, kernel);
-    pages.cache_pages(FILE, 0..10);
+    pages.cache_pages(FILE, 0..10, false);
     (pages, reader)
 }
 
@@ -73,21 +73,21 @@ async fn a_cancelled_invalidation_leaves_the_pages_to_the_next_one() {
 #[tokio::test]
 async fn an_invalidation_parks_new_reads_and_notices_earlier_ones() {
     let pages = pages();
-    let reading = pages.begin_read(FILE, 0..10).await.unwrap();
+    let reading = pages.begin_read(Requester::none(), FILE, 0..10).await.unwrap();
     let invalidation = pages.begin_invalidation(FILE, ALL, false);
     invalidation.invalidate().await;
-    pages.cache_pages(FILE, 0..10);
+    pages.cache_pages(FILE, 0..10, false);
     drop(reading);
     assert!(!invalidation.is_complete());
     invalidation.invalidate().await;
     assert!(invalidation.is_complete());
-    let mut next = pin!(pages.begin_read(FILE, 5..15));
+    let mut next = pin!(pages.begin_read(Requester::none(), FILE, 5..15));
     assert!(poll!(&mut next).is_pending());
     pages.admit_parked(FILE, &(20..30));
     assert!(poll!(&mut next).is_pending());
     pages.admit_parked(FILE, &(14..30));
     drop(next.await.unwrap());
-    let mut next = pin!(pages.begin_read(FILE, 5..15));
+    let mut next = pin!(pages.begin_read(Requester::none(), FILE, 5..15));
     assert!(poll!(&mut next).is_pending());
     drop(invalidation);
     drop(next.await.unwrap());
@@ -98,7 +98,7 @@ async fn an_invalidation_parks_new_reads_and_notices_earlier_ones() {
 async fn overlapping_writes_let_a_parked_read_pass() {
     let pages = pages();
     let first = pages.exclude(FILE, 0..PAGE).await;
-    let mut read = pin!(pages.begin_read(FILE, 0..PAGE));
+    let mut read = pin!(pages.begin_read(Requester::none(), FILE, 0..PAGE));
     assert!(poll!(&mut read).is_pending());
     let mut second = pin!(async {
         pages.yield_to_reads(FILE).await;
@@ -118,7 +118,7 @@ async fn a_blocked_invalidation_admits_no_read_of_pages_that_a_write_has_exclude
     let demotion = pages.begin_invalidation(FILE, ALL, false);
     let mut invalidated = pin!(demotion.invalidate());
     assert!(poll!(&mut invalidated).is_pending());
-    let mut read = pin!(pages.begin_read(FILE, 0..2 * PAGE));
+    let mut read = pin!(pages.begin_read(Requester::none(), FILE, 0..2 * PAGE));
     assert!(poll!(&mut read).is_pending());
     pages.admit_parked(FILE, &ALL);
     assert!(poll!(&mut read).is_pending(), "the read would cache the data from before the write");
@@ -132,28 +132,28 @@ async fn a_blocked_invalidation_admits_no_read_of_pages_that_a_write_has_exclude
 #[tokio::test]
 async fn the_pages_of_a_parked_read_need_no_invalidation() {
     let pages = pages();
-    pages.cache_pages(FILE, 0..10);
+    pages.cache_pages(FILE, 0..10, false);
     let invalidation = pages.begin_invalidation(FILE, ALL, false);
-    assert!(poll!(pin!(pages.begin_read(FILE, 0..10))).is_pending());
+    assert!(poll!(pin!(pages.begin_read(Requester::none(), FILE, 0..10))).is_pending());
     assert!(invalidation.is_complete());
 }
 
 #[tokio::test]
 async fn a_frozen_volume_caches_no_writable_pages() {
     let pages = pages();
-    pages.open(FILE);
+    pages.open(Requester::none(), FILE);
     pages.add_writer(FILE, true).await;
-    let reading = pages.begin_read(FILE, 0..10).await.unwrap();
+    let reading = pages.begin_read(Requester::none(), FILE, 0..10).await.unwrap();
     let mut frozen = pin!(pages.freeze());
     assert!(poll!(&mut frozen).is_pending());
-    pages.cache_pages(FILE, 0..10);
+    pages.cache_pages(FILE, 0..10, false);
     drop(reading);
     frozen.await;
     assert!(!pages.has_cached(FILE, &ALL));
-    let mut writable = pin!(pages.begin_read(FILE, 0..10));
+    let mut writable = pin!(pages.begin_read(Requester::none(), FILE, 0..10));
     assert!(poll!(&mut writable).is_pending());
     pages.add_writer(FuseNodeId(8), false).await;
-    drop(pages.begin_read(FuseNodeId(8), 0..10).await.unwrap());
+    drop(pages.begin_read(Requester::none(), FuseNodeId(8), 0..10).await.unwrap());
     pages.thaw();
     assert!(writable.await.unwrap().is_writable);
 }
@@ -161,22 +161,22 @@ async fn a_frozen_volume_caches_no_writable_pages() {
 #[tokio::test]
 async fn the_first_writer_invalidates_the_read_only_pages() {
     let pages = pages();
-    let reading = pages.begin_read(FILE, 0..10).await.unwrap();
+    let reading = pages.begin_read(Requester::none(), FILE, 0..10).await.unwrap();
     assert!(!reading.is_writable);
     let mut opened = pin!(pages.add_writer(FILE, true));
     assert!(poll!(&mut opened).is_pending());
-    pages.cache_pages(FILE, 0..10);
+    pages.cache_pages(FILE, 0..10, false);
     drop(reading);
     opened.await;
     assert!(!pages.has_cached(FILE, &ALL));
-    assert!(pages.begin_read(FILE, 0..10).await.unwrap().is_writable);
-    pages.cache_pages(FILE, 0..10);
+    assert!(pages.begin_read(Requester::none(), FILE, 0..10).await.unwrap().is_writable);
+    pages.cache_pages(FILE, 0..10, false);
     let sharing = pages.begin_invalidation(FILE, ALL, true);
     assert!(!sharing.is_complete());
     sharing.invalidate().await;
     drop(sharing);
     pages.close(FILE, true, true);
-    pages.cache_pages(FILE, 0..10);
+    pages.cache_pages(FILE, 0..10, false);
     assert!(pages.begin_invalidation(FILE, ALL, true).is_complete(), "read-only pages survive a demotion to shared");
     assert!(!pages.begin_invalidation(FILE, ALL, false).is_complete());
 }
@@ -186,8 +186,8 @@ async fn a_write_through_invalidates_the_pages_that_were_refilled_before_it() {
     let (pages, data) = (pages(), vec![1; 2 << 16]);
     let mut kernel = connect(&pages);
     pages.add_writer(FILE, true).await;
-    let refill = pages.begin_read(FILE, PAGE..3 * PAGE).await.unwrap();
-    let mut write = pin!(pages.begin_write_through(FILE, 0, &data, None));
+    let refill = pages.begin_read(Requester::none(), FILE, PAGE..3 * PAGE).await.unwrap();
+    let mut write = pin!(pages.begin_write_through(Requester::none(), FILE, 0, &data, None));
     assert!(poll!(&mut write).is_pending(), "the READ may return the old data");
     drop(refill);
     // Polling here keeps the runtime from firing timers. The write would otherwise wait for a page from the pipe.
@@ -196,17 +196,17 @@ async fn a_write_through_invalidates_the_pages_that_were_refilled_before_it() {
     }
     let ranges = invalidated(&mut kernel);
     assert_eq!((ranges[0].0, ranges[ranges.len() - 1].1), (PAGE, 2 * PAGE));
-    drop(pages.begin_write_through(FILE, 0, &data, None).await);
+    drop(pages.begin_write_through(Requester::none(), FILE, 0, &data, None).await);
     assert_eq!(invalidated(&mut kernel), [], "nothing was read since");
 }
 
 #[tokio::test]
 async fn writeback_waits_for_the_glock_of_a_write_through() {
     let pages = pages();
-    let write = pages.begin_write_through(FILE, 0, &[1; 10], None).await;
+    let write = pages.begin_write_through(Requester::none(), FILE, 0, &[1; 10], None).await;
     let mut is_covered = pin!(pages.covers_writeback(FILE, &(0..10)));
     assert!(poll!(&mut is_covered).is_pending());
-    pages.cache_pages(FILE, 0..10);
+    pages.cache_pages(FILE, 0..10, false);
     drop(write);
     assert!(is_covered.await && !pages.covers_writeback(FILE, &(PAGE..2 * PAGE)).await);
 }
@@ -215,8 +215,8 @@ async fn writeback_waits_for_the_glock_of_a_write_through() {
 async fn a_demotion_admits_no_read_into_a_write_through() {
     let pages = pages();
     pages.add_writer(FILE, true).await;
-    let write = pages.begin_write_through(FILE, 0, &[1; 10], None).await;
-    let mut read = pin!(pages.begin_read(FILE, 0..PAGE));
+    let write = pages.begin_write_through(Requester::none(), FILE, 0, &[1; 10], None).await;
+    let mut read = pin!(pages.begin_read(Requester::none(), FILE, 0..PAGE));
     assert!(poll!(&mut read).is_pending());
     pages.admit_parked(FILE, &ALL);
     assert!(poll!(&mut read).is_pending());

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use fs_core::types::attr::Timestamp;
-use fuse::{FuseNodeId, requester};
+use fuse::{FuseNodeId, Requester};
 
 use super::STUCK_AFTER;
 use super::file::{CachedFile, Refills};
@@ -49,8 +49,8 @@ impl KernelCache {
     /// The kernel sends GETATTR before the first read after a write, and drops all pages if the mtime has changed. So
     /// that request gets the previous mtime and no timeout, until the GETATTRs since the last write have cost as much
     /// as reading the pages again.
-    pub(in super::super) fn mtime_of_pages(&self, node: FuseNodeId) -> Option<Timestamp> {
-        if !requester::intent().is_for_size || !self.file_matches(node, |file| file.is_writable) {
+    pub(in super::super) fn mtime_of_pages(&self, requester: &Requester, node: FuseNodeId) -> Option<Timestamp> {
+        if !requester.intent.is_for_size || !self.file_matches(node, |file| file.is_writable) {
             return None;
         }
         self.with_attributes(node, CachedAttributes::repeat_mtime)?
@@ -74,6 +74,7 @@ impl KernelCache {
     /// Returns when `data` may be written at `offset`. The pages of `beyond_size` are invalidated like refilled ones.
     pub(super) async fn begin_write_through(
         self: &Arc<Self>,
+        requester: &Requester,
         node: FuseNodeId,
         offset: u64,
         data: &[u8],
@@ -91,7 +92,7 @@ impl KernelCache {
         let invalidation = self.begin_invalidation(node, pages.clone(), false);
         let mut write = WriteThrough { invalidation, suspect_from: None, extension: None };
         let is_reading = |file: &CachedFile| file.reading.iter().any(|read| overlap(read, &pages));
-        let thread = requester::thread();
+        let thread = requester.thread;
         let mut stuck_after = STUCK_AFTER;
         let mut invalidator = None;
         let mut zeroable = beyond_size.map(pages_of);

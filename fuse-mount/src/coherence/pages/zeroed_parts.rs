@@ -4,7 +4,7 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use fuse::requester;
+use fuse::Requester;
 
 use super::ranges::{RangeSuperset, overlap};
 use crate::coherence::kernel::Shrinker;
@@ -35,9 +35,9 @@ impl Zeroings {
         self.lock_holders + self.probes == 0
     }
 
-    pub(super) fn note_shrinking(&mut self, part: Range<u64>, shrinker: Shrinker) {
+    pub(super) fn note_shrinking(&mut self, requester: &Requester, part: Range<u64>, shrinker: Shrinker) {
         self.replies += 1;
-        requester::keep_until_reply(Box::new(Arc::clone(&self.unsent)));
+        requester.keep_until_reply(Box::new(Arc::clone(&self.unsent)));
         let entry = (shrinker, part);
         if self.shrinking.contains(&entry) {
             return;
@@ -104,8 +104,8 @@ mod tests {
     #[test]
     fn a_smaller_size_is_settled_only_after_all_its_threads_have_applied_it() {
         let mut zeroings = Zeroings::default();
-        zeroings.note_shrinking(5..10, Shrinker::Thread(1));
-        zeroings.note_shrinking(5..10, Shrinker::Thread(2));
+        zeroings.note_shrinking(Requester::none(), 5..10, Shrinker::Thread(1));
+        zeroings.note_shrinking(Requester::none(), 5..10, Shrinker::Thread(2));
         zeroings.end_shrinker(Shrinker::Thread(1));
         let early = zeroings.version;
         zeroings.settle(early);
@@ -119,8 +119,8 @@ mod tests {
     #[test]
     fn a_thread_that_never_ends_keeps_only_its_own_part() {
         let mut zeroings = Zeroings::default();
-        zeroings.note_shrinking(5..10, Shrinker::Thread(1));
-        zeroings.note_shrinking(15..20, Shrinker::Thread(2));
+        zeroings.note_shrinking(Requester::none(), 5..10, Shrinker::Thread(1));
+        zeroings.note_shrinking(Requester::none(), 15..20, Shrinker::Thread(2));
         zeroings.end_shrinker(Shrinker::Thread(2));
         zeroings.settle(zeroings.version);
         assert_eq!(zeroings.of_sizes(&ALL).pop(), Some(5..10));
@@ -133,7 +133,9 @@ mod tests {
     fn hidden_and_unrecorded_threads_never_end() {
         for threads in [0..1, 1..100] {
             let mut zeroings = Zeroings::default();
-            threads.clone().for_each(|thread| zeroings.note_shrinking(5..10, Shrinker::Thread(thread)));
+            threads
+                .clone()
+                .for_each(|thread| zeroings.note_shrinking(Requester::none(), 5..10, Shrinker::Thread(thread)));
             assert!(zeroings.shrinking.len() <= SHRINKING_MAX);
             threads.for_each(|thread| zeroings.end_shrinker(Shrinker::Thread(thread)));
             zeroings.settle(zeroings.version);

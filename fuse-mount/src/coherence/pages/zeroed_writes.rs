@@ -17,7 +17,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use fuse::{Errno, FuseNodeId, requester};
+use fuse::{Errno, FuseNodeId, Requester};
 
 use super::STUCK_AFTER;
 use super::ranges::pages_of;
@@ -72,15 +72,15 @@ impl Coherence {
 
     /// Await this after the attribute barrier. The requester's own reply can then no longer lower `i_size`: the kernel
     /// holds that size, or has applied a later one and will discard the reply.
-    pub(in super::super) async fn settle_shrinking(&self, node: FuseNodeId) {
+    pub(in super::super) async fn settle_shrinking(&self, requester: &Requester, node: FuseNodeId) {
         let Some(cache) = self.shared().filter(|_| self.may_write_through()) else { return };
         let is_shrinking = cache.file_matches(node, |file| !file.zeroings.shrinking.is_empty());
         // The barrier proves nothing for a probe's own request, or if probes cannot reach the mount.
-        if !is_shrinking || cache.serves_probe() || cache.has_warned_of_probes.load(Ordering::Relaxed) {
+        if !is_shrinking || cache.serves_probe(requester) || cache.has_warned_of_probes.load(Ordering::Relaxed) {
             return;
         }
-        cache.end_shrinker(node, Shrinker::Thread(requester::thread()));
-        cache.settle_zeroings(node).await;
+        cache.end_shrinker(node, Shrinker::Thread(requester.thread));
+        cache.settle_zeroings(requester, node).await;
     }
 }
 
@@ -115,7 +115,7 @@ impl KernelCache {
     ///
     /// The lock's holder may be waiting for that reply, as fsync(2) does for a writeback. So this also returns when the
     /// probe is blocked. The holder's own request then settles the zeroings.
-    pub(super) async fn settle_zeroings(self: &Arc<Self>, node: FuseNodeId) {
+    pub(super) async fn settle_zeroings(self: &Arc<Self>, requester: &Requester, node: FuseNodeId) {
         let includes_writeback = self.may_zero_in_writeback();
         let needs_probe = |zeroings: &Zeroings| {
             zeroings.lock_holders == 0
@@ -126,7 +126,7 @@ impl KernelCache {
         {
             return;
         }
-        let Some(probe) = self.new_probe(0, node, Action::PassInodeLock, None) else { return };
+        let Some(probe) = self.new_probe(requester, 0, node, Action::PassInodeLock, None) else { return };
         let version = self.with_file(node, |file| {
             file.zeroings.probes += 1;
             file.zeroings.version
@@ -170,12 +170,15 @@ impl KernelCache {
     /// That of the probe.
     pub(super) async fn cached_beyond_size(
         &self,
+        requester: &Requester,
         node: FuseNodeId,
         write: &Range<u64>,
     ) -> Result<Option<Range<u64>>, Errno> {
         let size = match self.with_attributes(node, |cached| (cached.size.exact(), cached.read_end())) {
             Some((Some(size), _)) => size,
-            Some((None, read_end)) => self.probe(node, Action::Nothing).await?.map_or(read_end, |it| it.0.size),
+            Some((None, read_end)) => {
+                self.probe(requester, node, Action::Nothing).await?.map_or(read_end, |it| it.0.size)
+            }
             None => return Ok(None),
         };
         Ok(self.with_file(node, |file| {
@@ -200,6 +203,7 @@ impl KernelCache {
     /// `EINTR` if the buffer cannot be read, and an unsettled zeroing may have hit the data.
     pub(super) async fn restore_zeroed(
         &self,
+        requester: &Requester,
         node: FuseNodeId,
         (offset, data): (u64, &[u8]),
         beyond_size: Option<Range<u64>>,
@@ -214,7 +218,7 @@ impl KernelCache {
         let mut restored = None;
         for part in parts {
             // The arguments of an append call do not give its file offset, so its buffer cannot be matched.
-            let read = || self.while_serving(kernel.write_source(requester::thread(), node, part.clone()));
+            let read = || self.while_serving(kernel.write_source(requester.thread, node, part.clone()));
             let source = if is_append { None } else { read().await.ok_or(Errno::IO)? };
             let Some(source) = source.filter(|source| source.len() as u64 == part.end - part.start) else {
                 self.refuse_unsettled(node, offset, data).await?;

@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use fs_core::fs::Fs;
 use fs_core::types::addr::InodeNo;
-use fuse::{Errno, FuseNodeId};
+use fuse::{Errno, FuseNodeId, Requester};
 
 use super::STUCK_AFTER;
 use super::ranges::{overlap, pages_of};
@@ -55,6 +55,7 @@ impl KernelCache {
     /// As [`KernelCache::delay_read`].
     pub(super) async fn prepare_writable_read(
         self: &Arc<Self>,
+        requester: &Requester,
         fs: &Fs,
         ino: InodeNo,
         (offset, data): (u64, &[u8]),
@@ -63,7 +64,7 @@ impl KernelCache {
         let node = FuseNodeId(ino.get());
         let below = |end| self.with_attributes(node, |cached| cached.size.sizes_below(end)).unwrap_or_default();
         if self.with_attributes(node, |cached| cached.size.exact()) == Some(None)
-            && let Some((found, _)) = self.probe(node, Action::Nothing).await?
+            && let Some((found, _)) = self.probe(requester, node, Action::Nothing).await?
         {
             self.with_attributes(node, |cached| cached.size.note_former(found.size));
         }
@@ -84,9 +85,9 @@ impl KernelCache {
         let blocks_writer = || self.now() >= writer_limit && has_pending_write();
         let must_grow =
             |i_size, size| i_size < size && !self.has_stale_tail(node) && earlier.have_ended() && !blocks_writer();
-        self.delay_read(fs, ino, end, must_grow).await?;
+        self.delay_read(requester, fs, ino, end, must_grow).await?;
         let version = self.with_attributes(node, |cached| cached.size.version()).unwrap_or(0);
-        let Some((found, _)) = self.probe(node, Action::Nothing).await? else { return Ok(()) };
+        let Some((found, _)) = self.probe(requester, node, Action::Nothing).await? else { return Ok(()) };
         // A local truncation can begin during any of these waits, and then waits for this READ. It rules out the
         // earlier sizes, and the data that it has removed needs no guard.
         let kept_end = || self.with_attributes(node, |cached| cached.read_end().min(end)).unwrap_or(end);
@@ -95,7 +96,7 @@ impl KernelCache {
         } else if below(kept_end()).is_empty() {
             return Ok(());
         } else {
-            self.await_resize(node, may_write_through, found.size).await?
+            self.await_resize(requester, node, may_write_through, found.size).await?
         };
         let end = kept_end();
         match size {
@@ -114,14 +115,22 @@ impl KernelCache {
 
     /// Waits until no call acts on an `i_size` from before `size`, and returns the current one. `None`: the holder of
     /// the inode lock may be waiting for the running READ.
-    async fn await_resize(&self, node: FuseNodeId, may_write_through: bool, size: u64) -> Result<Option<u64>, Errno> {
+    async fn await_resize(
+        &self,
+        requester: &Requester,
+        node: FuseNodeId,
+        may_write_through: bool,
+        size: u64,
+    ) -> Result<Option<u64>, Errno> {
         let pending = || self.with_attributes(node, |cached| cached.size.pending()).flatten();
         let update = pending();
         // Only a write-through zeroes pages before it has sent a request.
         if update.is_none() && !may_write_through {
             return Ok(Some(size));
         }
-        let Some(probe) = self.new_probe(0, node, Action::PassInodeLock, None) else { return Ok(Some(size)) };
+        let Some(probe) = self.new_probe(requester, 0, node, Action::PassInodeLock, None) else {
+            return Ok(Some(size));
+        };
         // A probe that is merely slow proves nothing, and an exposure would make later stores of zeroes fail.
         let is_stuck = async {
             self.clock.sleep(if self.has_mappers(node) { YIELD_MAX } else { STUCK_AFTER }).await;
@@ -137,7 +146,7 @@ impl KernelCache {
         };
         let found = tokio::select! {
             biased;
-            () = is_served => self.probe(node, Action::Nothing).await?,
+            () = is_served => self.probe(requester, node, Action::Nothing).await?,
             found = self.run_probe(Arc::clone(&probe)) => found?.inspect(|_| {
                 self.with_attributes(node, |cached| update.map(|(id, _)| cached.size.note_inode_unlocked(id)));
             }),
@@ -156,7 +165,7 @@ impl KernelCache {
         });
         let cache = Arc::clone(self);
         self.clock.spawn(async move {
-            cache.probe(node, Action::PassInodeLock).await.ok();
+            cache.probe(Requester::none(), node, Action::PassInodeLock).await.ok();
             cache.spawn_tail_invalidation(node, first, true);
             cache.wait_while(node, |file| file.stale_tails > 0).await;
             cache.with_file(node, |file| {

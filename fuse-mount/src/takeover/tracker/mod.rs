@@ -40,7 +40,7 @@ use std::time::Duration;
 use calls::Calls;
 use fuse::native::intercept::{Interceptor, RequestExecutor};
 use fuse::native::{Opcode, StoppableThreads};
-use fuse::{Errno, FuseNodeId};
+use fuse::{Errno, FuseNodeId, Requester};
 use futures_util::StreamExt;
 use holders::HolderReport;
 use inodes::{Adoption, Inodes, untagged};
@@ -246,13 +246,13 @@ impl Tracker {
         let adopt = |id| async move {
             let adoption = self.inodes.lock().check_inode(id);
             if let Ok(Some(adoption)) = adoption {
-                self.adopt(id, adoption).await.ok();
+                self.adopt(Requester::none(), id, adoption).await.ok();
             }
         };
         futures_util::stream::iter(open).for_each_concurrent(ADOPTED_AT_ONCE, adopt).await;
     }
 
-    async fn adopt(&self, id: FuseNodeId, adoption: Adoption) -> Result<(), Errno> {
+    async fn adopt(&self, requester: &Requester, id: FuseNodeId, adoption: Adoption) -> Result<(), Errno> {
         let _guard = tokio::select! {
             biased;
             guard = adoption.lock() => guard,
@@ -264,7 +264,7 @@ impl Tracker {
             inodes.inherited(id, |handle| handle & !DIRECTORY < Self::first_handle(&self.ledger))
         };
         let Some(inherited) = inherited else { return Ok(()) };
-        let adopted = self.service.adopt(inherited).await;
+        let adopted = self.service.adopt(requester, inherited).await;
         tracing::debug!(inode = untagged(id).0, errno = adopted.err().map(|errno| errno.0), "adoption ended");
         if matches!(adopted, Ok(()) | Err(Errno::STALE))
             && self.update(|inodes| inodes.adopted(id, adopted.is_ok())) == Some(true)

@@ -10,7 +10,7 @@ use fs_core::types::fast::boxed;
 use fuse::caller::is_in_sync;
 use fuse::native::intercept::{ChangeWatch, InterceptedRequest};
 use fuse::native::{FuseRequest, Opcode, RequestHeader, Setattr};
-use fuse::{AdvisoryLock, Entry, Errno, FuseNodeId, LockKind};
+use fuse::{AdvisoryLock, Entry, Errno, FuseNodeId, LockKind, Requester};
 use futures_util::future::BoxFuture;
 
 use super::calls::RequestWatch;
@@ -370,14 +370,14 @@ impl TrackedRequest {
     ///
     /// # Errors
     /// ESTALE if a file is gone, EIO for a revoked handle or a refused request, or the error of an adoption.
-    async fn await_admission(&mut self) -> Result<(), Errno> {
+    async fn await_admission(&mut self, requester: &Requester) -> Result<(), Errno> {
         let admission = std::mem::replace(&mut self.admission, Ok(Vec::new()));
         let admitted = async {
             let adoptions = admission?;
             self.check_clearance().await?;
             self.check_shared_memory().await?;
             for (id, adoption) in adoptions {
-                let adopted = self.tracker.adopt(id, adoption).await;
+                let adopted = self.tracker.adopt(requester, id, adoption).await;
                 if self.opcode == Opcode::WRITE && adopted.is_err_and(|errno| errno != Errno::STALE) {
                     // The kernel may truncate the file after a failed direct write, and the service does not expect
                     // that.
@@ -457,8 +457,8 @@ impl TrackedRequest {
 }
 
 impl InterceptedRequest for TrackedRequest {
-    fn admit(&mut self) -> BoxFuture<'_, Result<(), Errno>> {
-        boxed(|| self.await_admission())
+    fn admit<'a>(&'a mut self, requester: &'a Requester) -> BoxFuture<'a, Result<(), Errno>> {
+        boxed(|| self.await_admission(requester))
     }
 
     /// The next daemon can repeat a request that has changed nothing.

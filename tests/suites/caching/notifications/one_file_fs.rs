@@ -10,7 +10,7 @@ use fs_core::types::attr::{
 };
 use fuse::{
     AdvisoryLock, Attributes, Entry, Errno, FuseNodeId, Interruption, LockKind, LookupResult, Opened, Process, Reader,
-    Service, StatfsReply,
+    Requester, Service, StatfsReply,
 };
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -77,7 +77,7 @@ const UNSUPPORTED: Errno = Errno::OPNOTSUPP;
 impl Service for OneFileFs {
     type Data = Vec<u8>;
 
-    async fn lookup(&self, _parent: FuseNodeId, name: &[u8]) -> Result<LookupResult, Errno> {
+    async fn lookup(&self, _: &Requester, _parent: FuseNodeId, name: &[u8]) -> Result<LookupResult, Errno> {
         if name != NAME {
             return Ok(LookupResult::Nothing { valid: Duration::ZERO });
         }
@@ -95,19 +95,26 @@ impl Service for OneFileFs {
         }
     }
 
-    async fn getattr(&self, node: FuseNodeId) -> Result<Attributes, Errno> {
+    async fn getattr(&self, _: &Requester, node: FuseNodeId) -> Result<Attributes, Errno> {
         if node == FILE {
             self.getattrs.fetch_add(1, Ordering::SeqCst);
         }
         Ok(Attributes { attr: self.attr(node).ok_or(Errno::STALE)?, valid: FOREVER })
     }
 
-    async fn open(&self, _node: FuseNodeId, _flags: OpenFlags, _caller: Caller) -> Result<Opened, Errno> {
+    async fn open(
+        &self,
+        _: &Requester,
+        _node: FuseNodeId,
+        _flags: OpenFlags,
+        _caller: Caller,
+    ) -> Result<Opened, Errno> {
         Ok(Opened { keep_cache: true, ..Opened::default() })
     }
 
     async fn read(
         &self,
+        _: &Requester,
         _node: FuseNodeId,
         offset_bytes: u64,
         len_bytes: u32,
@@ -130,6 +137,7 @@ impl Service for OneFileFs {
     /// Every lock request conflicts. A blocking one waits until the test signals `unlock`.
     async fn setlk(
         &self,
+        _: &Requester,
         _node: FuseNodeId,
         _handle: u64,
         lock: AdvisoryLock,
@@ -169,7 +177,13 @@ impl Service for OneFileFs {
     async fn syncfs(&self) -> Result<(), Errno> {
         Ok(())
     }
-    async fn setattr(&self, _node: FuseNodeId, _change: &SetAttr, _process: Process) -> Result<Attributes, Errno> {
+    async fn setattr(
+        &self,
+        _: &Requester,
+        _node: FuseNodeId,
+        _change: &SetAttr,
+        _process: Process,
+    ) -> Result<Attributes, Errno> {
         Err(UNSUPPORTED)
     }
     async fn readlink(&self, _node: FuseNodeId) -> Result<Vec<u8>, Errno> {
@@ -177,6 +191,7 @@ impl Service for OneFileFs {
     }
     async fn mknod(
         &self,
+        _: &Requester,
         _parent: FuseNodeId,
         _name: &[u8],
         _mode: u32,
@@ -187,6 +202,7 @@ impl Service for OneFileFs {
     }
     async fn create(
         &self,
+        _: &Requester,
         _parent: FuseNodeId,
         _name: &[u8],
         _mode: u32,
@@ -196,14 +212,29 @@ impl Service for OneFileFs {
     ) -> Result<(Entry, Opened), Errno> {
         Err(UNSUPPORTED)
     }
-    async fn mkdir(&self, _parent: FuseNodeId, _name: &[u8], _mode: u32, _caller: Caller) -> Result<Entry, Errno> {
+    async fn mkdir(
+        &self,
+        _: &Requester,
+        _parent: FuseNodeId,
+        _name: &[u8],
+        _mode: u32,
+        _caller: Caller,
+    ) -> Result<Entry, Errno> {
         Err(UNSUPPORTED)
     }
-    async fn symlink(&self, _parent: FuseNodeId, _name: &[u8], _target: &[u8], _: Caller) -> Result<Entry, Errno> {
+    async fn symlink(
+        &self,
+        _: &Requester,
+        _parent: FuseNodeId,
+        _name: &[u8],
+        _target: &[u8],
+        _: Caller,
+    ) -> Result<Entry, Errno> {
         Err(UNSUPPORTED)
     }
     async fn link(
         &self,
+        _: &Requester,
         _node: FuseNodeId,
         _parent: FuseNodeId,
         _name: &[u8],
@@ -211,14 +242,15 @@ impl Service for OneFileFs {
     ) -> Result<Entry, Errno> {
         Err(UNSUPPORTED)
     }
-    async fn unlink(&self, _parent: FuseNodeId, _name: &[u8]) -> Result<(), Errno> {
+    async fn unlink(&self, _: &Requester, _parent: FuseNodeId, _name: &[u8]) -> Result<(), Errno> {
         Err(UNSUPPORTED)
     }
-    async fn rmdir(&self, _parent: FuseNodeId, _name: &[u8]) -> Result<(), Errno> {
+    async fn rmdir(&self, _: &Requester, _parent: FuseNodeId, _name: &[u8]) -> Result<(), Errno> {
         Err(UNSUPPORTED)
     }
     async fn rename(
         &self,
+        _: &Requester,
         _: (FuseNodeId, &[u8]),
         _: (FuseNodeId, &[u8]),
         _mode: RenameMode,
@@ -228,6 +260,7 @@ impl Service for OneFileFs {
     }
     async fn write(
         &self,
+        _: &Requester,
         _node: FuseNodeId,
         _offset_bytes: u64,
         _data: Vec<u8>,
@@ -241,6 +274,7 @@ impl Service for OneFileFs {
     }
     async fn readdir(
         &self,
+        _: &Requester,
         _node: FuseNodeId,
         _after: u64,
         _add: &mut (dyn FnMut(&DirEntry) -> bool + Send),
@@ -249,6 +283,7 @@ impl Service for OneFileFs {
     }
     async fn readdirplus(
         &self,
+        _: &Requester,
         _node: FuseNodeId,
         _after: u64,
         _count_max: usize,

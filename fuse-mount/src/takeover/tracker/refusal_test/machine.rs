@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use cluster::id::Tick;
 use fs_core::types::env::Env;
-use fuse::{Errno, FuseNodeId};
+use fuse::{Errno, FuseNodeId, Requester};
 use futures_util::future::BoxFuture;
 use node::runtime::platform::Clock;
 use parking_lot::{Mutex, MutexGuard};
@@ -224,7 +224,7 @@ impl Clock for Machine {
 }
 
 impl TrackedService for Machine {
-    fn adopt(&self, _: InheritedInode) -> BoxFuture<'_, Result<(), Errno>> {
+    fn adopt<'a>(&'a self, _: &'a Requester, _: InheritedInode) -> BoxFuture<'a, Result<(), Errno>> {
         Box::pin(async { Ok(()) })
     }
 

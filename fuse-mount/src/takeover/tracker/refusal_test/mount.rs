@@ -9,7 +9,7 @@ use fs_core::types::attr::{Caller, SetAttr};
 use fuse::native::abi::flags::write;
 use fuse::native::intercept::{InterceptedRequest, Interceptor};
 use fuse::native::{FuseRequest, Opcode, RequestHeader, Setattr, WriteRequest};
-use fuse::{AdvisoryLock, FuseNodeId, LockKind};
+use fuse::{AdvisoryLock, FuseNodeId, LockKind, Requester};
 use futures_util::FutureExt;
 
 use super::super::Tracker;
@@ -58,7 +58,7 @@ impl Mount {
         let (opcode, node, pid) = (slot.opcode(), slot.node(), slot.pid());
         let mut header = RequestHeader { opcode, unique: 1, node, caller: Caller::default(), pid };
         let mut pending = Arc::clone(&self.tracker).begin(slot.receipt(), &mut header, Some(&mut request));
-        let mut admission = pending.admit();
+        let mut admission = pending.admit(Requester::none());
         let admitted = loop {
             match admission.poll_unpin(&mut Context::from_waker(Waker::noop())) {
                 Poll::Ready(admitted) => break admitted,
