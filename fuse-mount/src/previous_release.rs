@@ -22,3 +22,18 @@ pub(crate) fn keep_tables(ledger: &Ledger, incarnation: u64) {
 pub(crate) fn may_have_cleared_sync_errors(ledger: &Ledger) -> bool {
     ledger.get(HeaderField::LostAt) == 0
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_previous_release_keeps_the_tables_of_each_incarnation() {
+        let ledger = Ledger::create().unwrap();
+        for _ in 0..3 {
+            // The condition under which release 0.5.0 keeps them.
+            assert!(ledger.get(HeaderField::ExtendedUntil) > ledger.get(HeaderField::Incarnation));
+            ledger.begin_incarnation();
+        }
+    }
+}

@@ -122,11 +122,14 @@ fn the_report_counts_the_files_that_it_no_longer_lists() {
 
 #[test]
 fn unconfirmed_handle_keeps_no_refusal_in_force() {
-    let mut inodes = with_open_file();
-    change(&mut inodes);
-    assert!(!crash(&inodes).has_handles_before_loss(true));
-    inodes.open(FILE, 24, false, None).confirm();
-    assert!(crash(&inodes).has_handles_before_loss(true));
+    for is_confirmed in [false, true] {
+        let mut inodes = with_open_file();
+        change(&mut inodes);
+        if is_confirmed {
+            inodes.open(FILE, 24, false, None).confirm();
+        }
+        assert_eq!(crash(&inodes).has_handles_before_loss(true), is_confirmed);
+    }
 }
 
 #[test]
@@ -147,14 +150,6 @@ fn an_unconfirmed_handle_is_revoked_only_if_a_refused_program_has_mapped_its_fil
         next.ledger.set(HeaderField::Refusal, super::super::losses::FOUND);
         assert_eq!([next.is_revoked(WRITER), next.has_refused_writer(FILE)], [is_mapped; 2]);
     }
-}
-
-#[test]
-fn records_that_an_older_release_has_not_maintained_are_discarded() {
-    let mut inodes = with_open_file();
-    inodes.lock(READER, LOCK);
-    inodes.ledger.set(HeaderField::Incarnation, 1);
-    assert!(successor(&inodes, true).ledger.granted(true).is_empty());
 }
 
 #[test]
