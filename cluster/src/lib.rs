@@ -23,4 +23,5 @@ pub mod id;
 pub mod matrix;
 pub mod mutants;
 pub mod paxos;
+mod previous_release;
 pub mod times;

@@ -6,6 +6,7 @@
 
 // Shared by the suites.
 mod models;
+mod release_rules;
 mod script;
 mod simulation;
 

@@ -358,7 +358,7 @@ fn node_without_a_common_protocol_reports_it_and_does_not_join() {
         script.run_until("it joins", |script| script.has_lease(node));
     }
     let late = script.add(with_protocols(2, 3, 4));
-    let other_version = Output::OtherVersion { of: vec!["n0".to_owned()] };
+    let other_version = Output::OtherVersion { of: vec![format!("n0 (lunfs {})", env!("CARGO_PKG_VERSION"))] };
     script.run_until("it is told", |script| script.nodes[late].outputs.contains(&other_version));
     // Its protocol versions overlap with those of one member, but not of both.
     script.run(20_000);

@@ -57,8 +57,9 @@ pub enum MountError {
     },
     /// Other nodes run a release that has no protocol version in common with this one.
     #[error(
-        "the volume is mounted on {nodes} with an incompatible version of lunfs; install the same version on all \
-         nodes"
+        "the volume is mounted on {nodes} with an incompatible version of lunfs; this version needs {} or later \
+         there. Upgrade one release at a time, or unmount the volume on all nodes",
+        cluster::area::release::LunfsVersion::OLDEST_SUPPORTED
     )]
     OtherVersion {
         /// Their names.

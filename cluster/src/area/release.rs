@@ -22,6 +22,9 @@ const _: () = assert!(OWN.len() <= VERSION_BYTES);
 pub struct LunfsVersion(pub(crate) [u8; VERSION_BYTES]);
 
 impl LunfsVersion {
+    /// The oldest release that may be in one cluster with this one. The data that older ones have stored stays readable.
+    pub const OLDEST_SUPPORTED: &str = "0.5.0";
+
     /// The version of this program.
     #[must_use]
     pub(crate) fn own() -> Self {
@@ -44,18 +47,28 @@ impl LunfsVersion {
         }
     }
 
-    /// False for the releases that store no version.
-    #[must_use]
-    pub(crate) fn is_stated(self) -> bool {
-        self.0 != [0; VERSION_BYTES]
+    /// The major and the minor number. `None` for the releases that store no version.
+    pub(crate) fn series(self) -> Option<(u32, u32)> {
+        series_of(str::from_utf8(&self.0).ok()?)
     }
+
+    /// Whether a node of this version may be in one cluster with this program.
+    #[must_use]
+    pub fn is_supported(self) -> bool {
+        self.series() >= series_of(Self::OLDEST_SUPPORTED)
+    }
+}
+
+fn series_of(version: &str) -> Option<(u32, u32)> {
+    let mut numbers = version.split('.').map(str::parse);
+    Some((numbers.next()?.ok()?, numbers.next()?.ok()?))
 }
 
 impl std::fmt::Display for LunfsVersion {
     fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let bytes = self.0.iter().take_while(|byte| **byte != 0);
         let text: String = bytes.map(|byte| if byte.is_ascii_graphic() { char::from(*byte) } else { '?' }).collect();
-        out.write_str(if self.is_stated() { &text } else { UNSTATED })
+        out.write_str(if text.is_empty() { UNSTATED } else { &text })
     }
 }
 
@@ -69,5 +82,18 @@ impl Area {
         let sector = self.read_range(offset, SECTOR_BYTES).await?;
         let heartbeat = Heartbeat::decode(&self.header().seal, offset, &sector).ok();
         Ok(heartbeat.filter(|heartbeat| heartbeat.nonce == node.nonce).map(|_| LunfsVersion::of_sector(&sector)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn releases_are_compared_by_their_numbers() {
+        let is_supported =
+            |text: &str| LunfsVersion::of_sector(format!("{text:\0<VERSION_BYTES$}").as_bytes()).is_supported();
+        assert_eq!(["", "0.4.9", "0.4.0-rc.1", "nightly"].map(is_supported), [false; 4]);
+        assert_eq!(["0.5.0", "0.10.0", "1.0.0-rc.1", OWN].map(is_supported), [true; 4]);
     }
 }

@@ -285,7 +285,7 @@ fn has_failed(entry: &RosterEntry, epoch: &Epoch) -> bool {
     } else {
         // The slot was reused, so the epoch does not tell. A missing unmount record means failure, except for 0.1.0,
         // which stores neither a version nor its unmount.
-        entry.version.is_stated()
+        entry.version.series().is_some()
     }
 }
 

@@ -126,6 +126,8 @@ pub enum MembershipLossReason {
     /// A write of its Paxos register failed, or the register is corrupt. A failed write may have reached the disk or
     /// may still do so, so this incarnation must not vote again.
     RegisterFailed,
+    /// Before its first lease, it has found a member of an unsupported release.
+    UnsupportedMember,
 }
 
 impl std::fmt::Display for MembershipLossReason {
@@ -134,6 +136,7 @@ impl std::fmt::Display for MembershipLossReason {
             Self::Evicted => "the other nodes evicted it",
             Self::SlotTaken => "another node is writing to its slot",
             Self::RegisterFailed => "a write to the cluster area failed",
+            Self::UnsupportedMember => "another node runs an incompatible version of lunfs",
         })
     }
 }
@@ -362,10 +365,10 @@ pub enum Output {
         /// Their names.
         beside: Vec<String>,
     },
-    /// Other nodes have the volume mounted and share no protocol version with this node, which keeps trying to join.
-    /// Reported once per incarnation.
+    /// Other nodes have the volume mounted and run an unsupported release, or share no protocol version with this node.
+    /// This node keeps trying to join. Reported once per incarnation.
     OtherVersion {
-        /// Their names.
+        /// Their names, each with its version.
         of: Vec<String>,
     },
     /// No slot is free for this node, which keeps trying to join. `None`: a slot is free again.

@@ -22,6 +22,7 @@
 //! | | `network` | Datagrams, and which peers are reachable |
 //! | `membership` | `join` | Join requests, bootstrap and slot reuse |
 //! | | `proposal` | The content of the next epoch: evictions, admissions, recoverers |
+//! | | `releases` | The refusal of nodes of unsupported releases |
 //! | | `paxos` | The vote on that epoch through this node's register |
 //! | | `partition` | The members that survive a network failure |
 //! | | `stall` | How long a stalled node is tolerated, and the deadline for its services |
@@ -145,6 +146,7 @@ pub struct Engine {
     full: Option<io::Full>,
     /// A conflict with the members, such as [`Output::Occupied`], was reported for this incarnation.
     has_reported_conflict: bool,
+    applicants: membership::releases::Applicants,
     proposal: membership::proposal::ProposalState,
     partition: partition::Partition,
     tie_break: TieBreakFlags,
@@ -191,6 +193,7 @@ impl Engine {
             blocked: Vec::new(),
             full: None,
             has_reported_conflict: false,
+            applicants: membership::releases::Applicants::default(),
             proposal: membership::proposal::ProposalState::default(),
             partition: partition::Partition::default(),
             tie_break: TieBreakFlags::default(),

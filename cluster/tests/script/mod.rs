@@ -80,6 +80,8 @@ pub struct Node {
     pub copy: Option<Vec<u8>>,
     /// When it leaves, the transfer of its lock state never finishes.
     pub lock_transfer_hangs: bool,
+    /// Changes each sector that it reads, given the offset.
+    pub read_filter: Option<fn(u64, &mut [u8])>,
     write_policy: WritePolicy,
 }
 
@@ -179,6 +181,7 @@ impl Script {
             clock_lag: Span(0),
             lock_transfer_hangs: false,
             copy: None,
+            read_filter: None,
             write_policy: Box::new(|_, _| WriteOutcome::Succeeds),
         });
         self.nodes.len() - 1
@@ -233,7 +236,14 @@ impl Script {
 
     fn read(&self, node: usize, ranges: &[Range<u64>]) -> Vec<Vec<u8>> {
         let disk = self.nodes[node].copy.as_ref().unwrap_or(&self.disk);
-        ranges.iter().map(|range| disk[range.start as usize..range.end as usize].to_vec()).collect()
+        let read = |range: &Range<u64>| {
+            let mut bytes = disk[range.start as usize..range.end as usize].to_vec();
+            if let Some(filter) = self.nodes[node].read_filter {
+                range.clone().step_by(4096).zip(bytes.chunks_mut(4096)).for_each(|(at, sector)| filter(at, sector));
+            }
+            bytes
+        };
+        ranges.iter().map(read).collect()
     }
 
     /// Returns the input that completes a read, unless the read hangs.

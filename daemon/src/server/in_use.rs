@@ -1,7 +1,7 @@
 //! Watches the superblock of a mounted volume. Keeps its in-use mark set, and reports corruption if another program
 //! has erased it.
 //!
-//! Releases before 0.6.0 can neither mount a marked volume nor recover a journal on it. The mark is therefore withheld
+//! A node of 0.5.0 can neither mount a marked volume nor recover a journal on it. The mark is therefore withheld
 //! while such a node is a member, or is likely to return without an operator.
 
 use std::sync::Arc;
@@ -30,14 +30,9 @@ const AFTER_LEAVING: Duration = Duration::from_secs(60);
 const AFTER_FAILURE_S: u64 = 600;
 const ERASED: &str = "another program has erased or overwritten the superblock, so no node can mount or recover";
 
-pub(super) fn is_before_0_6(version: LunfsVersion) -> bool {
-    let version = version.to_string();
-    ["0.1.", "0.2.", "0.3.", "0.4.", "0.5."].iter().any(|release| version.starts_with(release))
-}
-
 /// A time in the future counts like one in the past, so that a wrong clock cannot withhold the mark for good.
 fn may_return(node: &AbsentNode) -> bool {
-    node.has_failed && is_before_0_6(node.version) && now_s().abs_diff(node.since_s) < AFTER_FAILURE_S
+    node.has_failed && node.version.is_previous_release() && now_s().abs_diff(node.since_s) < AFTER_FAILURE_S
 }
 
 pub(super) struct SuperblockWatch {
@@ -102,13 +97,15 @@ impl SuperblockWatch {
         }
         let (epoch, present, _) = cluster.present();
         // An older node may have read the superblock just before it was marked, and reads it again once it has joined.
-        let older_joins = cluster.joining_versions().into_iter().any(is_before_0_6);
-        if older_joins || present.iter().any(|it| epoch.has(it.node) && it.version.is_some_and(is_before_0_6)) {
+        let older_joins = cluster.joining_versions().into_iter().any(LunfsVersion::is_previous_release);
+        if older_joins
+            || present.iter().any(|it| epoch.has(it.node) && it.version.is_some_and(LunfsVersion::is_previous_release))
+        {
             self.older_seen_at = Some(Instant::now());
             return Some(false);
         }
         let is_withheld = self.older_seen_at.is_some_and(|at| at.elapsed() < AFTER_LEAVING)
-            || present.iter().any(|it| it.version.map_or(epoch.has(it.node), is_before_0_6));
+            || present.iter().any(|it| it.version.map_or(epoch.has(it.node), LunfsVersion::is_previous_release));
         if is_in_use {
             return None;
         }

@@ -12,6 +12,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
+use cluster::area::release::LunfsVersion;
 use cluster::id::NodeId;
 use fuse_mount::takeover::{PeerLosses, Rewrite, SyncCheck, Tracker};
 use futures_util::future::{BoxFuture, join_all};
@@ -21,7 +22,6 @@ use node::runtime::platform::Clock;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-use super::in_use::is_before_0_6;
 use super::inquiries::{Inquiry, ask_member};
 use super::recorded_losses::RecordedLosses;
 
@@ -119,8 +119,8 @@ impl Peers {
     fn suspects(&self) -> BTreeSet<NodeId> {
         let (epoch, present, own) = self.cluster.present();
         let peers = present.into_iter().filter(|peer| epoch.has(peer.node) && Some(peer.node) != own);
-        // Those releases do not reply.
-        let peers = peers.filter(|peer| !peer.version.is_some_and(is_before_0_6));
+        // 0.5.0 does not reply.
+        let peers = peers.filter(|peer| !peer.version.is_some_and(LunfsVersion::is_previous_release));
         let mut ids: BTreeSet<NodeId> = peers.map(|peer| peer.node).collect();
         // A node without a lease may know no members, which must not make it forget their replies.
         let mut known = self.known.lock();

@@ -4,8 +4,8 @@
 //! frame    version u8 · 0 u8 · number of messages u16 · messages
 //! message  kind u8 · fields, as `codec.rs` lists them
 //! ```
-//! All numbers are little-endian. The layout of the header is fixed, and the rest depends on the version. The members
-//! use a version that all of them support; a node that supports none of theirs is not admitted.
+//! All numbers are little-endian. The layout of the header is fixed, and the rest depends on the version. A node is
+//! admitted only if its [`VERSIONS`] overlap with those of all members.
 //!
 //! Invariants
 //! * A frame is decoded whole or not at all: no message of a malformed frame is handled.
@@ -19,10 +19,11 @@ pub use message::{AnyMessage, DeadlockProbe, Extension, LockRequest, Message, Pa
 
 use std::ops::RangeInclusive;
 
-/// The version that this release prefers.
+/// The version in each frame. 0.5.0 rejects any other.
 pub const VERSION: u8 = 1;
-/// The versions that this release supports.
-pub const VERSIONS: RangeInclusive<u8> = 1..=VERSION;
+/// The protocol versions that a node announces. Version 2 has the frames of version 1, and marks the releases from 0.6.0
+/// on: a later release refuses older nodes by dropping version 1.
+pub const VERSIONS: RangeInclusive<u8> = 1..=2;
 /// The largest frame, in bytes. It fits into a record of 64 KiB together with the transport's overhead.
 pub const FRAME_BYTES_MAX: usize = 64_000;
 /// The largest message, in bytes, without its payload.
@@ -76,7 +77,7 @@ pub fn decode_any(frame: &[u8]) -> Result<Vec<AnyMessage>, FrameError> {
 fn decode_as<M: Encoded>(frame: &[u8]) -> Result<Vec<M>, FrameError> {
     let Some((header, body)) = frame.split_first_chunk::<HEADER_BYTES>() else { return Err(FrameError::Short) };
     let [version, zero, low, high] = *header;
-    if !VERSIONS.contains(&version) {
+    if version != VERSION {
         return Err(FrameError::Version(version));
     }
     if zero != 0 {

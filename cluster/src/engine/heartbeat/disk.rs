@@ -324,7 +324,7 @@ impl Engine {
             return self.read_all(now);
         }
         let mut pieces: Vec<Piece> = Vec::new();
-        if self.rank() == Some(0) || self.unconfirmed_victims().next().is_some() {
+        if self.rank() == Some(0) || self.applicants.has_unidentified() || self.unconfirmed_victims().next().is_some() {
             pieces.push(Piece::Claims);
         }
         let victims = self.epoch.victims.iter().map(|victim| victim.node.slot);
@@ -441,6 +441,7 @@ impl Engine {
         self.heartbeat.latency = took;
         self.gather_evidence(now);
         self.adopt_setting();
+        self.identify_applicants(now);
         let decided = self.view.decided().filter(|epoch| epoch.number > self.epoch.number);
         if let Some(decided) = decided.cloned() {
             self.adopt_epoch(&decided, now);
@@ -486,7 +487,7 @@ impl Engine {
         }
         let from = if mutant!(LeaseFromTheEnd) { now } else { self.heartbeat.began };
         let until = from.after(lease.lease);
-        if now >= until {
+        if now >= until || !self.is_joined && !self.accepts_members(node, now) {
             return;
         }
         self.lease_until = until;

@@ -15,14 +15,14 @@ impl Engine {
         self.received_at.insert(from, now);
         self.note_contact(from, now);
         match message {
-            // No `Pong`. Members get this node's stall probes anyway; a joining node gets one here, which shows it that
-            // this node is stalled.
-            Message::Ping if self.is_without_disk(now) => {
-                if self.epoch.member_by_nonce(from).is_none() {
+            Message::Ping => {
+                if !self.is_without_disk(now) && self.may_reply_to(from, now) {
+                    self.out.push_back(Output::Send { to: from, message: Message::Pong });
+                } else if self.epoch.member_by_nonce(from).is_none() {
+                    // If this node is stalled, a probe tells that to a joining node. Members get probes anyway.
                     self.probe(from, now);
                 }
             }
-            Message::Ping => self.out.push_back(Output::Send { to: from, message: Message::Pong }),
             Message::Pong => {
                 let is_first = self.replied_at.insert(from, now).is_none();
                 // The members admit a node as soon as its join request says that it reaches them all.
@@ -40,7 +40,7 @@ impl Engine {
 
     /// Whether this member has been without a lease for two leases. It then stops replying to pings: peers assume that
     /// a node that replies without disk heartbeats uses another disk, and would not run a fence agent against it.
-    fn is_without_disk(&self, now: Tick) -> bool {
+    pub(crate) fn is_without_disk(&self, now: Tick) -> bool {
         self.is_joined && self.is_suspended && now.since(self.lease_until) >= self.times().lease.part(2, 1)
     }
 
@@ -91,9 +91,12 @@ impl Engine {
         self.recent_members(&self.received_at, now)
     }
 
-    /// The members that have replied within `net_silent`, so that the link to them works in both directions.
+    /// The members that have replied within `net_silent`, so that the link to them works in both directions. It
+    /// omits those of unsupported releases, so that no proposer admits this node beside them.
     pub(crate) fn reachable_members(&self, now: Tick) -> SlotSet {
+        let unsupported = self.epoch.members.iter().filter(|node| self.is_unsupported(node.nonce));
         self.recent_members(if mutant!(OneWayJoinAdmitted) { &self.received_at } else { &self.replied_at }, now)
+            .without(unsupported.map(|node| node.slot).collect())
     }
 
     /// Whether `node`, which need not be a member, has replied within `net_silent`.
@@ -119,7 +122,7 @@ impl Engine {
         }
     }
 
-    fn joining_peers(&self) -> Vec<Nonce> {
+    pub(crate) fn joining_peers(&self) -> Vec<Nonce> {
         let requests =
             self.view.join_requests().filter_map(|(_, view)| view.live(&self.view, self.times().disk_silent()));
         requests

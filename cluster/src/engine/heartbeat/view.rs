@@ -60,7 +60,9 @@ pub(crate) struct AreaView {
     join_requests: Vec<JoinRequestView>,
     /// When the last successful read began.
     pub(crate) read_began: Tick,
-    /// When it completed.
+    /// When the last read of all join requests began.
+    pub(crate) join_requests_read_began: Tick,
+    /// When the last successful read completed.
     pub(crate) read_at: Option<Tick>,
     /// Since when the area has been observed without a gap.
     pub(crate) observed_since: Tick,
@@ -82,7 +84,10 @@ impl AreaView {
         for (piece, bytes) in pieces.iter().zip(bytes) {
             match piece {
                 Piece::Slot(slot) => self.update_slot(config, *slot, bytes, began, now),
-                Piece::Claims => self.update_join_requests(config, &bytes, now),
+                Piece::Claims => {
+                    self.join_requests_read_began = began;
+                    self.update_join_requests(config, &bytes, now);
+                }
                 Piece::Ring(_) => {}
             }
         }
@@ -283,15 +288,11 @@ impl AreaView {
         })
     }
 
-    /// The version in the last heartbeat of exactly this incarnation, or else in its join request.
-    pub(crate) fn version_of(&self, node: NodeId) -> Option<LunfsVersion> {
-        let heartbeat = self.heartbeat_of(node).and(self.slot(node.slot)).map(|view| view.version);
-        heartbeat.or_else(|| self.requested_version(node.nonce))
-    }
-
-    /// The version in the join request of this incarnation.
-    pub(crate) fn requested_version(&self, nonce: Nonce) -> Option<LunfsVersion> {
-        Some(LunfsVersion::of_sector(&self.join_requests.iter().find(|view| view.is_of(nonce))?.bytes))
+    /// The version of the node with this nonce, from its heartbeat or else its join request.
+    pub(crate) fn version(&self, nonce: Nonce) -> Option<LunfsVersion> {
+        let slot = self.slots.values().find(|view| view.heartbeat.as_ref().is_ok_and(|it| it.nonce == nonce));
+        let request = || self.join_requests.iter().find(|view| view.is_of(nonce));
+        slot.map(|view| view.version).or_else(|| Some(LunfsVersion::of_sector(&request()?.bytes)))
     }
 
     pub(crate) fn tie_break(&self, slot: SlotNo) -> TieBreakFlags {

@@ -140,20 +140,18 @@ impl Engine {
         }
     }
 
-    /// Reports live members that this node cannot join, because of single-node mode, a private layer or the lack of a
-    /// common protocol.
+    /// Reports live members that this node cannot join, because of single-node mode, a private layer or their
+    /// version.
     fn report_conflicts(&mut self) {
         if self.has_reported_conflict {
             return;
         }
         let own = &self.config.descriptor;
-        let members = self
-            .view
-            .slots()
-            .filter(|(_, view)| view.has_advanced())
-            .filter_map(|(_, view)| view.heartbeat.as_ref().ok())
-            .filter(|heartbeat| matches!(heartbeat.state, State::Member | State::Suspended));
-        let descriptors: Vec<&NodeDescriptor> = members.map(|heartbeat| &heartbeat.descriptor).collect();
+        let mounted =
+            self.view.slots().filter_map(|(_, view)| Some((view.heartbeat.as_ref().ok()?, view.has_advanced())));
+        let mounted: Vec<_> = mounted.filter(|(it, _)| matches!(it.state, State::Member | State::Suspended)).collect();
+        let descriptors: Vec<&NodeDescriptor> =
+            mounted.iter().filter(|(_, is_live)| *is_live).map(|(heartbeat, _)| &heartbeat.descriptor).collect();
         let named = |matches: &dyn Fn(&NodeDescriptor) -> bool| -> Vec<String> {
             descriptors
                 .iter()
@@ -163,13 +161,18 @@ impl Engine {
         };
         let by = named(&|descriptor| own.is_single_node || descriptor.is_single_node);
         let beside = named(&|descriptor| own.cannot_share_with(descriptor));
-        let of = named(&|descriptor| Protocols::in_common([own.protocols, descriptor.protocols]).is_none());
+        let incompatible = mounted.iter().filter(|(it, _)| {
+            self.is_unsupported(it.nonce) || Protocols::in_common([own.protocols, it.descriptor.protocols]).is_none()
+        });
         let output = if !by.is_empty() {
             Output::Occupied { by }
         } else if !beside.is_empty() {
             Output::PrivateLayer { beside }
-        } else if !of.is_empty() {
-            Output::OtherVersion { of }
+        } else if incompatible.clone().any(|(_, is_live)| *is_live) {
+            // The heartbeats of the other members may not have been seen to advance yet.
+            let members =
+                incompatible.filter(|(it, is_live)| *is_live || self.epoch.member_by_nonce(it.nonce).is_some());
+            Output::OtherVersion { of: members.map(|(it, _)| self.name_and_version(it.nonce)).collect() }
         } else {
             return;
         };

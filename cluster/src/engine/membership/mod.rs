@@ -4,5 +4,6 @@ pub(super) mod join;
 pub mod partition;
 pub(super) mod paxos;
 pub(super) mod proposal;
+pub(crate) mod releases;
 pub mod resume;
 pub mod stall;

@@ -153,7 +153,9 @@ impl Engine {
             if let Some(at) = dead_at {
                 self.heartbeat.schedule_by(at);
             }
-            if has_stopped || self.incarnations.has_exited(node) || self.declared_drained(node, now).is_some() {
+            if self.is_unsupported(node.nonce) {
+                suspects.push(node);
+            } else if has_stopped || self.incarnations.has_exited(node) || self.declared_drained(node, now).is_some() {
                 if self.view.unchanged_for(node.slot) >= times.single_evidence() {
                     self.note_on_other_disk(&[node], now);
                 }
@@ -244,7 +246,7 @@ impl Engine {
                 || (self.view.has_signed(request.nonce) && !mutant!(OldJoinRequestAdmitted));
             let fits = staying.without(request.reachable).is_empty() && request.latency <= times.ack_slack();
             let is_single_node = request.descriptor.is_single_node || self.config.descriptor.is_single_node;
-            if known || !fits || is_single_node || admissions.len() >= capacity {
+            if known || !fits || is_single_node || self.is_unsupported(request.nonce) || admissions.len() >= capacity {
                 continue;
             }
             let protocols = members.iter().map(|member| member.protocols).chain([request.descriptor.protocols]);

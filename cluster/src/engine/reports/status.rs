@@ -52,7 +52,10 @@ impl Engine {
             let (descriptor, version) = if node.nonce == self.nonce {
                 (Some(&self.config.descriptor), Some(LunfsVersion::own()))
             } else {
-                (self.view.descriptor_of(node).or_else(|| self.view.descriptor(node.nonce)), self.view.version_of(node))
+                (
+                    self.view.descriptor_of(node).or_else(|| self.view.descriptor(node.nonce)),
+                    self.view.version(node.nonce),
+                )
             };
             let name = descriptor.map(|descriptor| descriptor.name.clone()).unwrap_or_default();
             PresentNode {
@@ -71,14 +74,15 @@ impl Engine {
     pub fn joining_versions(&self) -> Vec<LunfsVersion> {
         let within = self.times().disk_silent();
         let requests = self.view.join_requests().filter_map(|(_, request)| request.live(&self.view, within));
-        requests.filter_map(|request| self.view.requested_version(request.nonce)).collect()
+        requests.filter_map(|request| self.view.version(request.nonce)).collect()
     }
 
     /// The names of the members that run 0.1.0. That release writes no version, so a member counts as such until its
     /// version has been read.
     #[must_use]
     pub fn older_members(&self) -> Vec<String> {
-        let is_older = |it: &PresentNode| self.epoch.has(it.node) && !it.version.is_some_and(LunfsVersion::is_stated);
+        let is_older =
+            |it: &PresentNode| self.epoch.has(it.node) && !it.version.is_some_and(LunfsVersion::is_supported);
         let name = |it: PresentNode| if it.name.is_empty() { it.node.to_string() } else { it.name };
         self.present().into_iter().filter(is_older).map(name).collect()
     }

@@ -1,0 +1,95 @@
+//! Keeps this node and the nodes of [unsupported releases](LunfsVersion::is_supported) out of one cluster.
+//!
+//! The proposer may run another release, so its check cannot be relied on. But in every release it admits only a node
+//! whose join request reports replies from all members. Hence the invariant: **no join request reports a link between
+//! this node and an unsupported one.** This node sends no reply to such a node, and reports none from it.
+//!
+//! If both become members nevertheless, as when one epoch admits them together, the one that is not serving goes: this
+//! node gives up before its first lease, and afterwards it evicts the other.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::area::release::LunfsVersion;
+use crate::engine::Engine;
+use crate::engine::io::{MembershipLossReason, Message, Output};
+use crate::id::{NodeId, Nonce, Span, Tick};
+
+/// A node that has pinged for this long without a join request uses a copy of the disk. It needs replies, or it would
+/// fence this node. It bootstraps no sooner than `cold_wait`, which exceeds this with every lease.
+const JOIN_REQUEST_DELAY_MAX: Span = Span::ms(1000);
+
+/// What this node knows of the non-members that contact it.
+#[derive(Debug, Default)]
+pub(crate) struct Applicants {
+    /// The senders of pings whose release is not known, with the time of their first ping.
+    unidentified: BTreeMap<Nonce, Tick>,
+    /// The unsupported nodes whose join requests are in the event log.
+    logged: BTreeSet<Nonce>,
+}
+
+impl Applicants {
+    /// Whether the next read must include the join requests.
+    pub(crate) fn has_unidentified(&self) -> bool {
+        !self.unidentified.is_empty()
+    }
+}
+
+impl Engine {
+    /// Whether a peer is known to run an unsupported release.
+    pub(crate) fn is_unsupported(&self, peer: Nonce) -> bool {
+        self.view.version(peer).is_some_and(|version| !version.is_supported())
+    }
+
+    /// Whether a ping from `peer` gets a reply now. If its release is not known, the reply follows the next read.
+    pub(crate) fn may_reply_to(&mut self, peer: Nonce, now: Tick) -> bool {
+        match self.view.version(peer) {
+            Some(version) => version.is_supported(),
+            None if self.epoch.lists_nonce(peer) => true,
+            None => {
+                let first_ping = *self.applicants.unidentified.entry(peer).or_insert(now);
+                self.view.join_requests_read_began >= first_ping.after(JOIN_REQUEST_DELAY_MAX)
+            }
+        }
+    }
+
+    /// After a read, replies to the nodes whose release it has shown to be supported, and logs those that are not.
+    pub(crate) fn identify_applicants(&mut self, now: Tick) {
+        for (peer, first_ping) in std::mem::take(&mut self.applicants.unidentified) {
+            match self.view.version(peer) {
+                _ if !self.received_at.contains_key(&peer) => {}
+                None => drop(self.applicants.unidentified.insert(peer, first_ping)),
+                Some(version) if version.is_supported() && !self.is_without_disk(now) => {
+                    self.out.push_back(Output::Send { to: peer, message: Message::Pong });
+                }
+                Some(_) => {}
+            }
+        }
+        let refused = self.joining_peers().into_iter().filter(|peer| self.is_joined && self.is_unsupported(*peer));
+        let refused: BTreeSet<Nonce> = refused.collect();
+        let logged = std::mem::replace(&mut self.applicants.logged, refused.clone());
+        for peer in refused.difference(&logged) {
+            let (peer, oldest) = (self.name_and_version(*peer), LunfsVersion::OLDEST_SUPPORTED);
+            self.log_event(&format!("refused to admit {peer}; upgrade it to {oldest} or later"));
+        }
+    }
+
+    /// Whether the releases of the other members allow this node its first lease. It gives up its membership if one is
+    /// unsupported. It waits for a member whose release is not known, until that member is due for eviction.
+    pub(crate) fn accepts_members(&mut self, me: NodeId, now: Tick) -> bool {
+        let peers = || self.epoch.members.iter().filter(|node| **node != me);
+        if peers().any(|node| self.is_unsupported(node.nonce)) {
+            self.lose_membership(MembershipLossReason::UnsupportedMember);
+            return false;
+        }
+        let is_overdue = |node: &NodeId| {
+            self.member_since.get(node).is_some_and(|since| now.since(*since) >= self.times().single_evidence())
+        };
+        peers().all(|node| self.view.version(node.nonce).is_some() || is_overdue(node))
+    }
+
+    /// For example "node1 (lunfs 0.4.0)".
+    pub(crate) fn name_and_version(&self, peer: Nonce) -> String {
+        let name = self.view.descriptor(peer).map_or("a node", |descriptor| &descriptor.name);
+        self.view.version(peer).map_or_else(|| name.to_owned(), |version| format!("{name} (lunfs {version})"))
+    }
+}
