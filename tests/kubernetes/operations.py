@@ -227,17 +227,17 @@ def install_release(commit: str) -> None:
 
 
 def previous() -> str:
-    """An upgrade from 0.3.0 disturbs no pod, keeps its snapshots, and restores the umask below a running pod."""
-    install_release("56920390")
+    """An upgrade from 0.5.0 disturbs no pod and keeps its snapshots."""
+    install_release("0fd96f33")
     load = Load("previous")
     sidecars.provision("keys", 16 * MIB)
     pod = Pod("keys", "node1", "keys", runAsUser=1000, fsGroup=2000)
     new_key = "umask 77; rm -f /data/key; echo secret >/data/key; stat -c %a /data/key"
-    assert pod.run(new_key) == "664"
+    assert pod.run(new_key) == "600"
     sidecars.controller().retry("Controller/CreateSnapshot", name="old", source_volume_id=sidecars.handle_of("keys"))
     kube.helm_upgrade(f"image={kube.new_image()}")
     kube.await_driver()
-    until("the kubelet has published the volume again", lambda: pod.run(new_key) == "600")
+    assert pod.run(new_key) == "600"
     assert not any(pod["status"]["containerStatuses"][0]["restartCount"] for pod in kube.get("pods")["items"])
     plugin, committed = sidecars.controller(), load.database.rows()
     plugin.retry("Controller/CreateSnapshot", name="new", source_volume_id=sidecars.handle_of("previous"))
@@ -251,17 +251,3 @@ def previous() -> str:
     assert Database("new").rows() >= committed
     assert Pod("old", "node2", "old", runAsUser=1000, fsGroup=2000).run(f"cat /data/key; {new_key}") == "secret\n600"
     return load.finish(moves=0)
-
-
-def released() -> str:
-    """An upgrade from the chart and program of 0.2.0 disturbs no pod, and then enforces their access modes."""
-    install_release("d7090fa5")
-    load = Load("released")
-    kube.helm_upgrade(f"image={kube.new_image()}")
-    kube.await_driver()
-    load.database.await_node("node2")
-    assert not any(pod["status"]["containerStatuses"][0]["restartCount"] for pod in kube.get("pods")["items"])
-    inode = on("node1", f"stat -c %i {POOL}/.lunfs-csi/volumes/{sidecars.handle_of('released')}")
-    until("the old mount has its lock", lambda: inode in kube.lunfs("node2", f"locks --json {POOL}"))
-    load.roll_out()
-    return load.finish()

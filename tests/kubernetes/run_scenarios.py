@@ -26,7 +26,7 @@ SCENARIOS: dict[str, Callable[[], str]] = {
         *(volumes.identity, volumes.protocol, volumes.manual, volumes.share, volumes.static, volumes.size),
         *(volumes.scale, volumes.kills, volumes.upgrade),
         *(operations.settings, operations.rollout, operations.drain, operations.taint, operations.copies),
-        *(operations.options, operations.previous, operations.released, operations.fenced),
+        *(operations.options, operations.previous, operations.fenced),
         *(failures.loss, failures.remount, failures.failover, failures.stale, failures.outage),
     )
 }

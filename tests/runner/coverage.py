@@ -33,7 +33,7 @@ INPUTS = {
     "tests/bench/slow-disk.c": "incidents",
     "tests/machines": "incidents",
     "tests/machines/manual": "manual",
-    "tests/runner/build-release": "compatibility csi_driver key_rotation service_upgrade",
+    "tests/runner/build-release": "compatibility foreign_tools",
     "tests/sim/src/fuse/trace_table.rs": "kernel_traces",
     "tests/sim/traces.txt": "fuse_simulation kernel_traces",
 }

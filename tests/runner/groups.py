@@ -10,7 +10,7 @@ from suites import MOUNT_PACKAGE, UNIT, Metadata, find_suites, listed, select
 
 TESTS = ["basic", "mounts", "simulations", "guest"]
 CI = ["links", "lint", "doc", *TESTS]
-GROUPS = [*CI, "ci", "unit", "mutants", "witnesses", "baseline", "kernels", "soak"]
+GROUPS = [*CI, "ci", "unit", "mutants", "witnesses", "kernels", "soak"]
 # The suites of these packages work in memory, and keep a CPU busy.
 SIMULATION_PACKAGES = ["cluster", "dlm", "fs-core", "lunfs-sim"]
 # For the soak, and with --full. The tests have the counts of CI as their defaults.
@@ -56,8 +56,6 @@ def batches(names: list[str], kernel: str | None, metadata: Metadata) -> Iterato
         yield Batch("simulations", simulations, left_out, "simulations")
     if "mutants" in names or "witnesses" in names:
         yield Batch("mutants", select("every_mutant_is_detected", metadata), schedule="simulations")
-    if "baseline" in names:
-        yield Batch("baseline", [suite for suite in soak if suite.pattern == "baseline_"])
     if named := [suite for name in names if name not in GROUPS for suite in select(name, metadata)]:
         in_memory = all(suite.package in SIMULATION_PACKAGES for suite in named)
         yield Batch("named", named, [], "guest" if kernel else "simulations" if in_memory else "default", kernel)

@@ -18,7 +18,6 @@ TEXT; or one of:
   unit         all tests outside tests/suites
   mutants      checks that the stored witnesses detect each deliberate fault
   witnesses    finds the witnesses that are missing or outdated, and stores them in tests/fixtures/witnesses
-  baseline     clusters of the current code and older releases than the newest
   kernels      `guest` on Debian's current 6.1 and 6.12, and on the newest kernel that it packages
   soak         all tests, or those of the other NAMEs, with fresh seeds and more cases
 
@@ -172,9 +171,8 @@ class Run:
             return
         if crates := tools.absent(crate for crate, pattern in tools.TEST_CRATES.items() if has(pattern)):
             tools.install_crates(crates, self.tools)
-        releases = released_commits()
-        for commit in releases:
-            users = "compatibility::.*previous_release" if commit == releases[-1] else r"\w+::baseline_"
+        *_, unsupported, previous = released_commits()
+        for commit, users in ((unsupported, "unsupported_release_"), (previous, "compatibility::.*_release")):
             if has(users) and f"LUNFS_{commit.upper()}_BIN" not in os.environ:
                 stage.require(["tests/runner/build-release", commit])
         if any(batch.kernel for batch in self.batches) and not guest.obstacle():

@@ -16,13 +16,9 @@ pub const ALL: [(&str, &str); 6] = [
     ("0fd96f33", "0.5.0"),
 ];
 
-/// The program that `LUNFS_{COMMIT}_BIN` names, or one built from `commit`. The first release does not know
-/// `dead_after`, so the test's mounts keep the default.
+/// The program that `LUNFS_{COMMIT}_BIN` names, or one built from `commit`.
 #[must_use]
 pub fn program(commit: &str) -> PathBuf {
-    if commit == ALL[0].0 {
-        crate::mount::expect_evictions();
-    }
     let variable = &format!("LUNFS_{}_BIN", commit.to_uppercase());
     if let Some(given) = std::env::var_os(variable) {
         return std::fs::canonicalize(given).unwrap_or_else(|error| panic!("{variable}: {error}"));

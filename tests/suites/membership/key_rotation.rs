@@ -1,4 +1,4 @@
-//! `lunfs key`: rotation under load, after interruptions, and beside a released node.
+//! `lunfs key`: rotation under load and after interruptions.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // A failed check panics.
 
 use std::fs::{self, File};
@@ -11,10 +11,10 @@ use cluster::area::Area;
 use cluster::area::keys::KeyState;
 use lunfs_tests::command::{Outcome, run, until};
 use lunfs_tests::mount::Mount;
+use lunfs_tests::need;
 use lunfs_tests::scratch::Scratch;
 use lunfs_tests::volume::Volume;
 use lunfs_tests::watchdog::Watchdog;
-use lunfs_tests::{need, released};
 use node::linux::reachability;
 use tokio::runtime::Runtime;
 use transport::identity::{NodeId, VolumeId};
@@ -47,11 +47,7 @@ impl Site {
     }
 
     fn mount(&self, name: &str) -> Mount {
-        self.mount_with(need::lunfs(), name)
-    }
-
-    fn mount_with(&self, program: &Path, name: &str) -> Mount {
-        Mount::foreground_of(program, &self.volume, &self.scratch.path(name), &format!("node={name},addr=127.0.0.1"))
+        Mount::foreground(&self.volume, &self.scratch.path(name), &format!("node={name},addr=127.0.0.1"))
     }
 
     fn keys(&self) -> KeyState {
@@ -188,30 +184,4 @@ fn the_key_of_an_unmounted_volume_is_rotated_and_survives_repairs() {
     assert_eq!(site.keys(), rotated);
     lunfs("key reset", site.volume.image()).ok();
     assert!(site.keys().is_original());
-}
-
-#[test]
-fn baseline_members_prevent_a_rotation_and_open_a_rotated_volume() {
-    for commit in ["678aa35", "f1ef123"] {
-        let (program, site) = (released::program(commit), Site::new("key-released"));
-        let (old, new) = (site.mount_with(&program, "old"), site.mount("new"));
-        let refusal = lunfs("key rotate", new.dir()).status_is(&[1]).stderr;
-        assert!(refusal.contains("0.1.0 on old"), "{refusal}");
-        assert!(lunfs("key rotate", old.dir()).status_is(&[1]).stderr.contains("too old"));
-        assert_eq!(site.keys(), KeyState::default());
-        old.umount();
-        lunfs("key rotate", new.dir()).ok();
-        new.umount();
-
-        let olds = ["old", "older"].map(|name| site.mount_with(&program, name));
-        assert_share(&olds[0], &olds[1], "rotated");
-        olds.into_iter().for_each(Mount::umount);
-        let new = site.mount("new");
-        lunfs("key reset", new.dir()).ok();
-        // The old release refuses the in-use mark.
-        new.umount();
-        let (old, new) = (site.mount_with(&program, "old"), site.mount("new"));
-        assert_share(&old, &new, "reset");
-        [old, new].into_iter().for_each(Mount::umount);
-    }
 }

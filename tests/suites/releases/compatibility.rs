@@ -1,10 +1,10 @@
 //! Tests compatibility with earlier releases: volumes that they wrote, mixed clusters, and an upgrade while mounted.
-//! The tests named `baseline_*` run releases older than the newest, and belong to the soak.
+//! The tests named `unsupported_release_*` need a build of 0.4.0, and belong to the soak.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // A failed check panics.
 
 use std::fs::File;
 use std::io::{Seek, Write};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use cluster::area::Area;
@@ -13,7 +13,6 @@ use lunfs_tests::detached::{Detached, daemon_at};
 use lunfs_tests::load::{Load, Rules, check_recovered, create_skeleton, read_found};
 use lunfs_tests::mount::{Mount, expect_evictions};
 use lunfs_tests::ops::every_operation;
-use lunfs_tests::quota::quota;
 use lunfs_tests::released::{self, fixture, unpack};
 use lunfs_tests::rng::seed;
 use lunfs_tests::scratch::Scratch;
@@ -28,11 +27,9 @@ use serde_json::{Value, json};
 /// A commit, and the version that it prints.
 type Release = (&'static str, &'static str);
 
-const FIRST: Release = released::ALL[0];
-const SECOND: Release = released::ALL[1];
 const NEWEST: Release = *released::ALL.last().unwrap();
-/// The releases after the first and before the newest.
-const BETWEEN: &[Release] = released::ALL.split_at(released::ALL.len() - 1).0.split_at(1).1;
+/// The newest release that may not share a cluster with this one.
+const UNSUPPORTED: Release = released::ALL[released::ALL.len() - 2];
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 
 fn needs() {
@@ -273,7 +270,7 @@ fn assert_appends_interleave(dirs: [&Path; 2]) {
 }
 
 /// Kills `victim` under load. `survivor` replays its journal, finds all fsynced data, and gets its file lock.
-fn assert_recovers(victim: Mount, survivor: &Path, name: &str, operations: u64) {
+fn assert_recovers(victim: Mount, survivor: &Path, name: &str) {
     let dir = victim.path(name);
     std::fs::create_dir(&dir).unwrap();
     let held = File::create(victim.path("held")).unwrap();
@@ -282,7 +279,7 @@ fn assert_recovers(victim: Mount, survivor: &Path, name: &str, operations: u64) 
     println!("{name}: repeat with LUNFS_SEED={seed}");
     let histories = create_skeleton(&dir, 2);
     let load = Load::start(histories, seed, &dir, u64::MAX);
-    load.wait_for(operations);
+    load.wait_for(200);
     load.expect_crash();
     victim.kill();
     assert!(load.counts().1 > 0, "the load never called fsync");
@@ -294,76 +291,11 @@ fn assert_recovers(victim: Mount, survivor: &Path, name: &str, operations: u64) 
     });
 }
 
-/// A node of early 0.1.0 observes no grace period, so a restart beside it must not depend on one.
-fn assert_restarts_only_without_locks(volume: &Volume, scratch: &Scratch) {
-    let node = Detached::mount(volume.image(), scratch.path("restarted"), "node=restarted");
-    let file = File::create(node.path("restarted")).unwrap();
-    flock(&file, FlockOperation::LockExclusive).unwrap();
-    let refusal = node.restart().status_is(&[1]).text();
-    assert!(refusal.contains("which old cannot reserve"), "{refusal}");
-    flock(&file, FlockOperation::Unlock).unwrap();
-    node.restart().ok();
-    (&file).write_all(b"text").unwrap();
-    assert_eq!(std::fs::read(scratch.path("old/restarted")).unwrap(), b"text");
-    drop(file);
-    node.umount();
-}
-
-#[test]
-fn baseline_and_current_code_form_one_cluster() {
-    needs();
-    assert_one_cluster(FIRST, 1000, assert_restarts_only_without_locks);
-    for release in BETWEEN {
-        assert_one_cluster(*release, 200, |_, _| ());
-    }
-}
-
+/// Each version is killed twice.
 #[test]
 fn previous_release_and_current_code_form_one_cluster() {
+    let (commit, old_version) = NEWEST;
     needs();
-    assert_one_cluster(NEWEST, 200, |_, _| ());
-}
-
-#[test]
-fn baseline_is_kept_out_only_while_a_directory_quota_exists() {
-    needs();
-    let old = released::program(SECOND.0);
-    let _watchdog = Watchdog::minutes("directory quotas and 0.1.0", 5);
-    let scratch = Scratch::new("mixed-quotas");
-    let volume = Volume::make(scratch.path("volume.img"), "300M", &["-j", "2", "-J", "8M"]);
-    let mount_old = || Mount::foreground_of(&old, &volume, &scratch.path("old"), "node=old");
-    let mount_new = || Mount::foreground(&volume, &scratch.path("new"), "node=new");
-    let assert_refused = |command: &str| {
-        let outcome = bash(&format!("\"$1\" {command}"), [&old, volume.image(), &scratch.path("old")]);
-        assert!(
-            outcome.status != 0 && outcome.text().contains("format version 3; upgrade lunfs"),
-            "{}",
-            outcome.text()
-        );
-    };
-    let (old_node, new) = (mount_old(), mount_new());
-    std::fs::create_dir(new.path("top")).unwrap();
-    let set = |limit: &str| quota(&scratch.path("new"), &format!("set --dir top --limit {limit}"));
-    assert!(set("1M").status_is(&[1]).stderr.contains("lunfs 0.1.0 on old does not support directory quotas"));
-    old_node.umount();
-    set("1M").ok();
-    bash("\"$1\" key rotate \"$2\"; \"$1\" key reset \"$2\"", [&binary_named("lunfs"), new.dir()]).ok();
-    assert_refused(r#"mount "$2" "$3""#);
-    set("none").ok();
-    mount_old().umount();
-
-    set("1M").ok();
-    new.umount();
-    [r#"mount -o single "$2" "$3""#, r#"fsck -fy "$2""#, r#"adopt "$2""#].into_iter().for_each(assert_refused);
-    let new = mount_new();
-    std::fs::remove_dir(new.path("top")).unwrap();
-    new.umount();
-    mount_old().umount();
-    volume.assert_consistent();
-}
-
-/// Runs a release and the current code in one cluster. Each version is killed twice, after `operations` operations.
-fn assert_one_cluster((commit, old_version): Release, operations: u64, also: fn(&Volume, &Scratch)) {
     Mode::Shared.need_writable_mappings();
     let _watchdog = Watchdog::minutes("mixed cluster", 15);
     let old = released::program(commit);
@@ -387,13 +319,12 @@ fn assert_one_cluster((commit, old_version): Release, operations: u64, also: fn(
         assert_appends_interleave([first.dir(), second.dir()]);
         direct::assert_writers_are_coherent([first.dir(), second.dir()], 110);
 
-        assert_recovers(first, second.dir(), "first-killed", operations);
+        assert_recovers(first, second.dir(), "first-killed");
         let first = mount(order[0]);
-        assert_recovers(second, first.dir(), "second-killed", operations);
+        assert_recovers(second, first.dir(), "second-killed");
         let second = mount(order[1]);
         let [on_first, on_second] = [first.dir(), second.dir()].map(tree::read_after_crash);
         tree::assert_same("after both recoveries", &on_first, &on_second);
-        also(&volume, &scratch);
         first.umount();
         second.umount();
         volume.assert_consistent();
@@ -412,18 +343,8 @@ fn await_versions(dir: &Path, nodes: &[(&str, &str)]) {
 
 #[test]
 fn rolling_restart_from_the_previous_release_keeps_data_open_files_and_locks() {
-    assert_rolling_restart(NEWEST);
-}
-
-#[test]
-fn baseline_nodes_are_restarted_with_their_data_open_files_and_locks() {
-    for release in BETWEEN {
-        assert_rolling_restart(*release);
-    }
-}
-
-fn assert_rolling_restart((commit, old_version): Release) {
     const NAMES: [&str; 3] = ["one", "two", "three"];
+    let (commit, old_version) = NEWEST;
     needs();
     let old = released::program(commit);
     let _watchdog = Watchdog::minutes("rolling restart", 10);
@@ -435,15 +356,16 @@ fn assert_rolling_restart((commit, old_version): Release) {
     let add = r#""$1" service add "$2" app -- \
         sh -c 'exec 9>"$0/lock"; flock -n 9 || touch "$0/twice"; exec sleep 600' "$3""#;
     bash(add, [&old, nodes[0].dir(), scratch.dir()]).ok();
-    let program = |node: &Detached| std::fs::canonicalize(format!("/proc/{}/exe", daemon_at(node.dir()))).unwrap();
     let mut versions = NAMES.map(|name| (name, old_version));
-    for (index, node) in nodes.iter().enumerate() {
-        let _step = step(&format!("restarting {}", NAMES[index]));
-        assert_eq!(program(node), old.canonicalize().unwrap());
-        let peer = &nodes[(index + 1) % nodes.len()];
-        keeping_locks_and_an_orphan(node, peer, || under_appends(&nodes, || drop(node.restart().ok())));
-        assert_eq!(program(node), need::lunfs().canonicalize().unwrap());
-        versions[index].1 = VERSION;
+    let [previous, current] = [(&*old, old_version), (need::lunfs(), VERSION)];
+    // The second node falls back to the previous release once.
+    for (index, (program, version)) in [(0, current), (1, current), (1, previous), (1, current), (2, current)] {
+        let _step = step(&format!("restarting {} with {version}", NAMES[index]));
+        let (node, peer) = (&nodes[index], &nodes[(index + 1) % nodes.len()]);
+        let restart = || drop(run(program, ["restart".as_ref(), node.dir()]).ok());
+        keeping_locks_and_an_orphan(node, peer, || under_appends(&nodes, restart));
+        assert_eq!(program_of(node), program.canonicalize().unwrap());
+        versions[index].1 = version;
         await_versions(node.dir(), &versions);
         until("the service runs", Duration::from_secs(60), || {
             run(need::lunfs(), ["service".as_ref(), "list".as_ref(), node.dir()]).stdout.contains("running")
@@ -451,6 +373,76 @@ fn assert_rolling_restart((commit, old_version): Release) {
     }
     assert!(scratch.path("lock").exists() && !scratch.path("twice").exists());
     nodes.into_iter().for_each(Detached::umount);
+    volume.assert_consistent();
+}
+
+fn program_of(node: &Detached) -> PathBuf {
+    std::fs::canonicalize(format!("/proc/{}/exe", daemon_at(node.dir()))).unwrap()
+}
+
+/// A volume that the unsupported release has formatted, and the programs of that release and the previous one.
+fn beside_unsupported_release(name: &str) -> (Watchdog, Scratch, Volume, [PathBuf; 2]) {
+    needs();
+    let programs = [UNSUPPORTED, NEWEST].map(|(commit, _)| released::program(commit));
+    let scratch = Scratch::new(name);
+    let volume = Volume::existing(scratch.path("volume.img"));
+    bash(r#""$1" mkfs -q -j 4 -J 8M "$2" 256M"#, [&programs[0], volume.image()]).ok();
+    (Watchdog::minutes(name, 5), scratch, volume, programs)
+}
+
+/// The message of a mount that must fail.
+fn refusal(program: &Path, volume: &Volume, scratch: &Scratch, options: &str) -> String {
+    let script = format!(r#"mkdir -p "$3"; "$1" mount -o {options} "$2" "$3""#);
+    let outcome = bash(&script, [program, volume.image(), &scratch.path("refused")]);
+    assert_ne!(outcome.status, 0, "the mount has succeeded");
+    outcome.text()
+}
+
+#[test]
+fn unsupported_release_is_refused_beside_new_nodes_and_beside_a_mixed_cluster() {
+    let (_watchdog, scratch, volume, [old, previous]) = beside_unsupported_release("old-joins");
+    let new = Detached::mount(volume.image(), scratch.path("alone"), "node=new");
+    let message = refusal(&old, &volume, &scratch, "node=old");
+    assert!(message.contains("format 1899 is not supported"), "{message}");
+    new.umount();
+
+    // The node of the previous release proposes every admission that the new one leaves out.
+    let previous = Detached::mount_of(&previous, volume.image(), scratch.path("previous"), "node=previous");
+    let new = Detached::mount(volume.image(), scratch.path("new"), "node=new");
+    refusal(&old, &volume, &scratch, "node=old");
+    let events = run(need::lunfs(), ["events".as_ref(), new.dir()]).ok().stdout;
+    assert!(events.contains("refused to admit old (lunfs 0.4.0)") && !events.contains("node old "), "{events}");
+    assert_appends_interleave([previous.dir(), new.dir()]);
+    [previous, new].into_iter().for_each(Detached::umount);
+    volume.assert_consistent();
+}
+
+#[test]
+fn unsupported_release_is_not_joined_by_a_mount_or_a_restart_but_is_recovered() {
+    expect_evictions();
+    let (_watchdog, scratch, volume, [old, previous]) = beside_unsupported_release("new-joins");
+    let mount = |program: &Path, name: &str| {
+        Detached::mount_of(program, volume.image(), scratch.path(name), &format!("node={name}"))
+    };
+    let crashing = Mount::foreground_of(&old, &volume, &scratch.path("one"), "node=one");
+    let (two, peer) = (mount(&old, "two"), mount(&previous, "peer"));
+    let message = refusal(need::lunfs(), &volume, &scratch, "node=new");
+    let parts = ["one (lunfs 0.4.0)", "two (lunfs 0.4.0)", "needs 0.5.0 or later"];
+    assert!(parts.iter().all(|part| message.contains(part)), "{message}");
+    let message = refusal(need::lunfs(), &volume, &scratch, "single");
+    assert!(message.contains("mounted on"), "{message}");
+
+    for (node, program, other) in [(&peer, &previous, &two), (&two, &old, &peer)] {
+        keeping_locks_and_an_orphan(node, other, || drop(node.restart().status_is(&[1])));
+        assert_eq!(program_of(node), program.canonicalize().unwrap());
+    }
+    [two, peer].into_iter().for_each(Detached::umount);
+
+    bash(r#"echo kept | dd of="$1" conv=fsync status=none"#, [crashing.path("synced")]).ok();
+    crashing.kill();
+    let new = mount(need::lunfs(), "new");
+    assert_eq!(std::fs::read(new.path("synced")).unwrap(), b"kept\n");
+    new.umount();
     volume.assert_consistent();
 }
 

@@ -144,64 +144,6 @@ fn a_snapshot_beside_writers_on_both_nodes_shows_one_moment() {
 }
 
 #[test]
-fn beside_a_node_of_0_3_0_a_busy_file_is_named_and_a_retry_copies_only_changes() {
-    let old = released::program("56920390");
-    let peer = std::cell::OnceCell::new();
-    let site = Site::on("csi-busy", |scratch| {
-        let volume = Volume::make(scratch.path("pool.img"), "256M", &["-j", "3", "-J", "8M"]);
-        // The old node mounts first, because it refuses the in-use mark.
-        peer.get_or_init(|| Detached::mount_of(&old, volume.image(), scratch.path("old"), "node=old,addr=127.0.0.1"));
-        volume
-    });
-    let peer = peer.into_inner().unwrap();
-    site.ok(&create("a", 32 * MIB));
-    let shell = |script: &str| bash(&format!("cd $1; {script}"), [peer.path(".lunfs-csi/volumes/a")]).ok().stdout;
-    shell("mkdir -p logs one/two/three; head -c 16M /dev/urandom >one/two/three/large; ln one/two/three/large link");
-    shell("mkdir -p gone/below; head -c 8M /dev/zero >gone/below/file");
-    let mut log = File::create(peer.path(".lunfs-csi/volumes/a/logs/busy")).unwrap();
-    let is_stopped = AtomicBool::new(false);
-    let name = std::thread::scope(|scope| {
-        let _stop = Stop(&is_stopped);
-        scope.spawn(|| {
-            while !is_stopped.load(Ordering::Relaxed) {
-                log.write_all(b"x").unwrap();
-            }
-        });
-        site.ok(&snapshot("waived", "a").with(4, EMPTY.with(1, "pointInTime").with(2, "false")));
-        let mut name = "s".to_owned();
-        // A snapshot can succeed while the writer waits for the glock.
-        until("a snapshot is refused", WAIT_MAX, || {
-            site.ok(&Call("Controller/DeleteSnapshot", EMPTY.with(1, &name)));
-            name.push('s');
-            site.call(&snapshot(&name, "a"))
-                .is_err_and(|(code, text)| code == FAILED_PRECONDITION && text.contains("'./logs/busy' has changed"))
-        });
-        name
-    });
-    drop(log);
-    let scratch = fs::read_dir(site.scratch.path("controller/.lunfs-csi/staging")).unwrap().next().unwrap().unwrap();
-    assert_eq!(scratch.path().join("copy").metadata().unwrap_err().kind(), ErrorKind::PermissionDenied);
-    let identify = |path: PathBuf| path.metadata().map(|it| (it.ino(), it.nlink())).unwrap();
-    let staged = peer.path(".lunfs-csi/staging").join(scratch.file_name());
-    let large = identify(staged.join("copy/link"));
-    drop(scratch);
-    // The directories change places, so the copy has to undo their nesting first.
-    shell("rm -r gone; mv one/two/three .; mv one three/two; mv three one; rm link");
-    site.ok(&snapshot(&name, "a"));
-    let copy = site.scratch.path("controller/.lunfs-csi/snapshots").join(&name);
-    assert_eq!(description(&copy), description(&volume(&site, "a")));
-    assert_eq!(identify(copy.join("one/large")), (large.0, 1));
-    let mut used = [0; 20];
-    let len = rustix::fs::getxattr(&copy, "trusted.lunfs-csi.used", &mut used).unwrap();
-    // The labels take one block.
-    let du = bash("echo $(($(du -sB1 $1 | cut -f1) - 4096))", [copy]).text();
-    assert_eq!(String::from_utf8_lossy(&used[..len]), du.trim(), "removed files count");
-    peer.umount();
-    site.ok(&delete("a"));
-    site.end();
-}
-
-#[test]
 fn a_long_copy_returns_a_handle_only_on_request_and_a_blocked_one_names_the_pool() {
     const READY: u32 = 5;
     let mut site = Site::new("csi-progress");
