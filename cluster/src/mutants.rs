@@ -116,8 +116,6 @@ mutant::declare! {
         ServicesOutliveStall,
         /// A shorter `dead_after` applies to services only after the next renewal.
         ShorterDeadAfterAppliedLate,
-        /// Services get `dead_after` although a member runs early 0.1.0.
-        OldPeerTrustedWithServices,
         /// A successor declares its predecessor drained before it has reclaimed the locks.
         PredecessorDeclaredDrained,
         /// A successor resumes although another confirmation of its predecessor was recorded first.

@@ -11,7 +11,6 @@ use crate::script;
 use crate::simulation::FenceMode;
 use crate::simulation::faults::Fault;
 use crate::simulation::run::{Focus, run_focused};
-use crate::simulation::stalls::Release;
 
 const SEEDS_MAX: u64 = 1000;
 
@@ -52,8 +51,7 @@ fn focus(mutant: &str) -> Focus {
     };
     let has_twins = mutant == "TwinCountsAsReboot";
     let has_split = matches!(mutant, "OneWayLinkCounts" | "OneWayJoinAdmitted");
-    let release = if MEMBERSHIP.contains(&mutant) { Release::First } else { Release::Current };
-    Focus { mode, faults, has_twins, has_split, release }
+    Focus { mode, faults, has_twins, has_split }
 }
 
 /// A name, and a function that returns whether the rule is broken.

@@ -16,7 +16,6 @@ use test_kit::seeds::{self, setting};
 use crate::simulation::FenceMode;
 use crate::simulation::faults::Fault;
 use crate::simulation::run::{Focus, run_focused, run_seed};
-use crate::simulation::stalls::Release;
 
 #[test]
 fn the_cluster_survives_random_faults() {
@@ -56,8 +55,7 @@ fn the_watchdog_stays_armed_while_a_node_resumes() {
 #[test]
 fn machines_with_the_same_identity_are_distinguished() {
     let faults = &[Fault::Pause, Fault::HangingWrite];
-    let focus =
-        Focus { mode: Some(FenceMode::Nothing), faults, has_twins: true, has_split: false, release: Release::Current };
+    let focus = Focus { mode: Some(FenceMode::Nothing), faults, has_twins: true, has_split: false };
     for seed in 1..=20 {
         assert_eq!(run_focused(seed, &focus, false).failure, None, "seed {seed}");
     }

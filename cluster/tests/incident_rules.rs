@@ -3,7 +3,6 @@
 use cluster::area::descriptor::Fences;
 use cluster::engine::io::{FenceMethodKind, Input, Output};
 use cluster::engine::partition::Isolation;
-use cluster::engine::stall::StallInput;
 use cluster::id::Span;
 
 use crate::script::stalls::{self, is_victim};
@@ -26,10 +25,10 @@ fn start(script: &mut Script, number: u8, boot: u8, fences: Fences) -> usize {
 #[test]
 fn a_node_that_lacks_a_link_or_is_unmounting_loses_the_tie() {
     for loser in 0..2 {
-        for condition in [StallInput::HasLink(false), StallInput::Unmounting] {
+        for condition in [Input::HasLink(false), Input::Unmounting] {
             let mut script = pair(Fences::AGENT);
             let nodes = [member(&script, 0), member(&script, 1)];
-            script.handle_stall(loser, condition);
+            script.handle(loser, condition);
             script.nodes[loser].is_isolated = true;
             script.run_until("an eviction", |script| (0..2).any(|node| is_victim(script, 1 - node, nodes[node])));
             assert!(is_victim(&script, 1 - loser, nodes[loser]) && script.has_lease(1 - loser));
@@ -56,7 +55,7 @@ fn no_node_leaves_while_the_common_switch_restarts() {
     let epoch = script.nodes[0].engine.epoch().number;
     for (has_link, ms) in [(false, 50_000), (true, 10_000)] {
         for node in 0..2 {
-            script.handle_stall(node, StallInput::HasLink(has_link));
+            script.handle(node, Input::HasLink(has_link));
             script.nodes[node].is_isolated = !has_link;
             script.run(3000);
         }
@@ -144,7 +143,7 @@ fn fence_requests(script: &Script, wanted: FenceMethodKind) -> usize {
 #[test]
 fn fencing_continues_and_reports_the_victim_if_the_agent_is_removed_after_a_failed_reservation() {
     let mut script = pair_after_a_failed_reservation();
-    script.handle_stall(0, StallInput::FencingChanged { has_agent: false, trusts_silence: false, watchdog: Span(0) });
+    script.handle(0, Input::FencingChanged { has_agent: false, trusts_silence: false, watchdog: Span(0) });
     let is_report = |output: &Output| matches!(output, Output::Blocked { nodes } if nodes.len() == 1);
     script.run_until("the victim is reported", |script| script.nodes[0].outputs.iter().any(is_report));
     script.run_until("the reservation is retried", |script| fence_requests(script, FenceMethodKind::Reservation) == 2);
@@ -193,7 +192,7 @@ fn the_only_member_yields_if_it_lacks_the_link_that_a_joining_node_has() {
         let mut script = stalls::cluster(1, |number| config(number, Fences::default()));
         script.nodes[0].is_isolated = true;
         start(&mut script, 1, 2, Fences::default());
-        (0..2).for_each(|node| script.handle_stall(node, StallInput::HasLink(links[node])));
+        (0..2).for_each(|node| script.handle(node, Input::HasLink(links[node])));
         script.run(15_000);
         assert_eq!(script.nodes[0].engine.isolation() == Isolation::StepAside, links == [false, true]);
     }
@@ -204,9 +203,9 @@ fn node_still_without_a_link_after_a_switch_restart_is_evicted_in_the_usual_time
     let mut script = pair(Fences::AGENT);
     let node = member(&script, 0);
     script.nodes[0].is_isolated = true;
-    (0..2).for_each(|node| script.handle_stall(node, StallInput::HasLink(false)));
+    (0..2).for_each(|node| script.handle(node, Input::HasLink(false)));
     script.run(20_000);
-    script.handle_stall(1, StallInput::HasLink(true));
+    script.handle(1, Input::HasLink(true));
     script.run(12_000);
     assert!(is_victim(&script, 1, node));
 }
@@ -217,8 +216,8 @@ fn a_node_that_is_unmounting_does_not_wait_for_the_switch() {
         let mut script = pair(Fences::AGENT);
         let node = member(&script, leaving);
         script.nodes[leaving].is_isolated = true;
-        (0..2).for_each(|node| script.handle_stall(node, StallInput::HasLink(false)));
-        script.handle_stall(leaving, StallInput::Unmounting);
+        (0..2).for_each(|node| script.handle(node, Input::HasLink(false)));
+        script.handle(leaving, Input::Unmounting);
         script.run(15_000);
         assert!(is_victim(&script, 1 - leaving, node));
     }

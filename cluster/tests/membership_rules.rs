@@ -14,7 +14,6 @@ use std::cell::Cell;
 use cluster::area::descriptor::{Fences, Protocols};
 use cluster::area::heartbeat::{Heartbeat, State};
 use cluster::engine::io::{Config, FenceMethodKind, Input, IoFailed, MembershipLossReason, Output};
-use cluster::engine::stall::StallInput;
 use cluster::id::{Generation, NodeId, Nonce, SlotNo, Span};
 use cluster::times::Lease;
 
@@ -659,7 +658,7 @@ fn a_changed_watchdog_reaches_heartbeat_and_register_without_a_new_epoch() {
     script.run(1000);
     let (slot, epoch) = (member(&script, 1).slot, script.nodes[0].engine.epoch().number);
     for (has_agent, watchdog) in [(true, Span::ms(91_000)), (false, Span(0))] {
-        script.handle_stall(1, StallInput::FencingChanged { has_agent, trusts_silence: false, watchdog });
+        script.handle(1, Input::FencingChanged { has_agent, trusts_silence: false, watchdog });
         script.run(1000);
         for descriptor in [script.heartbeat(slot).unwrap().descriptor, script.register(slot).descriptor] {
             assert_eq!((descriptor.watchdog, descriptor.fences.has(Fences::AGENT)), (watchdog, has_agent));

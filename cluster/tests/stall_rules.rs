@@ -3,7 +3,6 @@
 
 use cluster::area::descriptor::Fences;
 use cluster::engine::io::{Config, Input};
-use cluster::engine::stall::StallInput;
 use cluster::id::Span;
 use cluster::times::{DISK_STALL, DeadAfter, Lease};
 
@@ -58,19 +57,10 @@ fn a_disk_stall_evicts_after_75_seconds() {
 }
 
 #[test]
-fn a_node_of_the_first_release_is_evicted_after_its_lease() {
-    let mut script = stalls::cluster(1, |number| config(number, Fences::default()));
-    let old = script.add(config(1, Fences::default()));
-    script.run_until("it joins", |script| script.has_lease(old));
-    script.nodes[old].is_stopped = true;
-    assert_near(time_to_eviction(&mut script), Lease::DEFAULT.times().lease);
-}
-
-#[test]
 fn the_setting_reaches_members_and_outlives_them() {
     let mut script = pair();
     let setting = DeadAfter::from_ms(20_000).unwrap();
-    script.handle_stall(1, StallInput::SetDeadAfter(setting));
+    script.handle(1, Input::SetDeadAfter(setting));
     script.run_until("the peer follows", |script| script.nodes[0].engine.dead_after() == setting);
     for node in 0..2 {
         script.handle(node, Input::Leave { clean: true });
@@ -86,7 +76,7 @@ fn a_successor_that_cannot_reclaim_lets_its_peers_recover() {
     for is_reported in [true, false] {
         let (mut script, predecessor) = stalls::with_successor();
         if is_reported {
-            script.handle_stall(1, StallInput::Reclaimed(false));
+            script.handle(1, Input::Reclaimed(false));
         }
         script.run_until("it gives up", has_given_up);
         assert_eq!(recoverer_of(&script, predecessor), None, "its filesystem has not ended yet");

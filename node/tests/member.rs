@@ -98,7 +98,7 @@ async fn protocol_violation_disconnects_the_peer_and_the_member_stays() {
     assert!(told.contains("unknown or malformed message"), "{told}");
     mesh.stop();
 
-    member.handle_input(Input::Membership(membership::Input::Leave { clean: true }));
+    member.input(membership::Input::Leave { clean: true });
     let clean = wait_for_event(&mut outputs, |outputs| match outputs {
         Output::Membership(membership::Output::Left { clean }) => Some(*clean),
         _ => None,

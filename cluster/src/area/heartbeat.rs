@@ -32,20 +32,18 @@ pub enum State {
     DrainedInDoubt = 6,
 }
 
-/// The inputs of a node for breaking a tie in a network partition. Releases up to 0.2.0 write zeroes and ignore them.
+/// The inputs of a node for breaking a tie in a network partition.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct TieBreakFlags {
     pub(crate) lacks_link: bool,
     pub(crate) is_unmounting: bool,
-    /// The node can order members by their machines instead of their slots. Releases up to 0.3.0 cannot.
-    pub(crate) orders_by_machine: bool,
 }
 
 impl TieBreakFlags {
     pub(crate) fn of_sector(sector: &[u8]) -> Self {
         let is_set =
             |index: usize| sector.get(SEAL_BYTES + std::mem::offset_of!(RawHeartbeat, condition) + index) == Some(&1);
-        Self { lacks_link: is_set(0), is_unmounting: is_set(1), orders_by_machine: is_set(2) }
+        Self { lacks_link: is_set(0), is_unmounting: is_set(1) }
     }
 }
 
@@ -122,7 +120,8 @@ impl Heartbeat {
             lease_ms: self.lease.as_ms().into(),
             latency_us: U32::new(u32::try_from(self.latency.0).unwrap_or(u32::MAX)),
             state: self.state as u8,
-            condition: [condition.lacks_link, condition.is_unmounting, condition.orders_by_machine].map(u8::from),
+            // The third byte tells 0.5.0 that this running node orders members by their machines.
+            condition: [condition.lacks_link, condition.is_unmounting, tolerance.is_some()].map(u8::from),
             descriptor: self.descriptor.to_raw(),
             tolerance: RawTolerance::encode(tolerance),
         };

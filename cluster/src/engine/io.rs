@@ -4,9 +4,10 @@
 use crate::area::descriptor::{Fences, NodeDescriptor};
 use crate::area::layout::{RING_BYTES, SECTOR_BYTES, SLOT_BYTES};
 use crate::area::{Layout, Seal};
+use crate::engine::stall::StallProbe;
 use crate::epoch::Epoch;
 use crate::id::{Generation, NodeId, Nonce, SlotNo, Span, Tick};
-use crate::times::Lease;
+use crate::times::{DeadAfter, Lease};
 
 /// The configuration of an engine.
 #[derive(Debug, Clone)]
@@ -257,6 +258,37 @@ pub enum Input {
     },
     /// An operator requests a different lease.
     SetLease(Lease),
+    /// The operator changes the volume's `dead_after`.
+    SetDeadAfter(DeadAfter),
+    /// Whether this node runs services. They get more than the lease from the next heartbeat on.
+    RunsServices(bool),
+    /// Whether a network interface through which this node has reached its peers is up.
+    HasLink(bool),
+    /// The node is about to leave.
+    Unmounting,
+    /// Starts an attempt to keep the locks and the journal after an eviction. If [`may_resume`](super::Engine::may_resume), the driver may
+    /// give this instead of `Drained`, under the same conditions.
+    Resume,
+    /// The lock manager has reclaimed the predecessor's locks, or has failed to.
+    Reclaimed(bool),
+    /// An authenticated peer sent a probe.
+    Probed {
+        /// The peer.
+        from: Nonce,
+        /// The probe.
+        probe: StallProbe,
+    },
+    /// The fencing policy has changed. A new watchdog must be armed before this, unless the node has no lease. A
+    /// removed one must stay armed until neither the node's heartbeat nor its register announces it; the engine
+    /// rewrites both.
+    FencingChanged {
+        /// This node has a fence agent, and agents of its peers may power it off.
+        has_agent: bool,
+        /// See [`Config::trusts_silence`].
+        trusts_silence: bool,
+        /// As in [`Input::Equipped`].
+        watchdog: Span,
+    },
 }
 
 /// A request or a notification from the engine to the driver.

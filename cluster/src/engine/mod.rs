@@ -58,7 +58,7 @@ pub use membership::stall;
 pub use reports::notice;
 pub use reports::status;
 
-use crate::area::descriptor::NodeDescriptor;
+use crate::area::descriptor::{Fences, NodeDescriptor};
 use crate::area::heartbeat::TieBreakFlags;
 use crate::epoch::Epoch;
 use crate::id::{NodeId, Nonce, Span, Tick};
@@ -264,6 +264,20 @@ impl Engine {
             }
             Input::ConfirmDead { slot, generation } => self.confirm_dead(slot, generation, now),
             Input::SetLease(lease) => self.requested_lease = Some(lease),
+            Input::SetDeadAfter(dead_after) => self.set_dead_after(dead_after, now),
+            Input::RunsServices(runs) => self.set_runs_services(runs, now),
+            Input::HasLink(has_link) => self.tie_break.lacks_link = !has_link,
+            Input::Unmounting => self.tie_break.is_unmounting = true,
+            Input::Resume => self.begin_resume(now),
+            Input::Reclaimed(true) => self.handle_reclaimed(now),
+            Input::Reclaimed(false) => self.fail_resume(),
+            Input::Probed { from, probe } => self.probe_received(from, probe, now),
+            Input::FencingChanged { has_agent, trusts_silence, watchdog } => {
+                self.announce(Fences::AGENT, has_agent);
+                self.config.descriptor.watchdog = watchdog;
+                self.config.has_agent = has_agent;
+                self.config.trusts_silence = trusts_silence;
+            }
         }
         self.advance(now);
     }

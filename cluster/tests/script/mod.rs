@@ -18,7 +18,6 @@ use cluster::area::register::RegisterRecord;
 use cluster::area::{Layout, Seal};
 use cluster::engine::Engine;
 use cluster::engine::io::{Config, Input, IoFailed, Output, Token};
-use cluster::engine::stall::StallInput;
 use cluster::id::{NodeId, Nonce, SlotNo, Span, Tick};
 use cluster::times::Lease;
 
@@ -203,12 +202,6 @@ impl Script {
         self.run_until_idle();
     }
 
-    pub fn handle_stall(&mut self, node: usize, input: StallInput) {
-        let now = self.clock(node);
-        self.nodes[node].engine.handle_stall(input, now);
-        self.run_until_idle();
-    }
-
     /// The node that gets a datagram from `sender`.
     fn receiver(&self, sender: usize, to: Nonce) -> Option<usize> {
         let is_receiver = |node: &Node| node.engine.nonce() == to && !node.is_isolated && !node.is_stopped;
@@ -286,7 +279,7 @@ impl Script {
                 while let Some((to, probe)) = self.nodes[number].engine.poll_probe() {
                     let Some(target) = self.receiver(number, to) else { continue };
                     let (from, now) = (self.nodes[number].engine.nonce(), self.clock(target));
-                    self.nodes[target].engine.handle_stall(StallInput::Received { from, probe }, now);
+                    self.nodes[target].engine.handle(Input::Probed { from, probe }, now);
                     is_quiet = false;
                 }
             }

@@ -2,7 +2,7 @@
 
 use cluster::area::descriptor::Fences;
 use cluster::engine::io::{Config, Input, IoFailed, Output};
-use cluster::engine::stall::{StallInput, StallProbe};
+use cluster::engine::stall::StallProbe;
 use cluster::id::{NodeId, Span};
 use cluster::times::DeadAfter;
 
@@ -11,7 +11,7 @@ use super::{Script, WriteKind, WriteOutcome, config, member, recoverer_of};
 /// A name, and the scenario.
 pub type Scenario = (&'static str, fn() -> bool);
 
-pub const ALL: [Scenario; 18] = [
+pub const ALL: [Scenario; 17] = [
     ("a victim that misses its eviction", victim_misses_its_eviction),
     ("a reply during the vote", reply_during_the_vote),
     ("a newcomer beside an isolated member", newcomer_beside_isolated_member),
@@ -19,7 +19,6 @@ pub const ALL: [Scenario; 18] = [
     ("a delayed reply", delayed_reply),
     ("an endless disk stall", endless_disk_stall),
     ("a shortened dead_after", shortened_dead_after),
-    ("a 0.1.0 peer", old_peer),
     ("a mount during the only member's stall", mount_during_stall),
     ("a split mirror", split_mirror),
     ("an unfenced node that returns", unfenced_node_does_not_resume),
@@ -32,12 +31,11 @@ pub const ALL: [Scenario; 18] = [
     ("a stalled node with a write in flight", stalled_with_write_in_flight),
 ];
 
-/// Adds a node of this release that runs services.
+/// Adds a node that runs services.
 pub fn add(script: &mut Script, config: Config) -> usize {
     let node = script.add(config);
     script.nodes[node].engine.enable_steady_reads();
-    script.handle_stall(node, StallInput::Enable);
-    script.handle_stall(node, StallInput::RunsServices(true));
+    script.handle(node, Input::RunsServices(true));
     node
 }
 
@@ -149,7 +147,7 @@ fn delayed_reply() -> bool {
     script.nodes[1].is_isolated = true;
     script.run(5000);
     let from = script.nodes[0].engine.nonce();
-    script.handle_stall(1, StallInput::Received { from, probe: StallProbe::Reply { sent } });
+    script.handle(1, Input::Probed { from, probe: StallProbe::Reply { sent } });
     overlaps(&mut script, 1, victim)
 }
 
@@ -163,16 +161,8 @@ fn endless_disk_stall() -> bool {
 fn shortened_dead_after() -> bool {
     let mut script = cluster(2, reserving);
     script.nodes[1].reads_hang = true;
-    script.handle_stall(1, StallInput::SetDeadAfter(DeadAfter::from_ms(2500).unwrap()));
+    script.handle(1, Input::SetDeadAfter(DeadAfter::from_ms(2500).unwrap()));
     overlaps_when_isolated(&mut script, 1)
-}
-
-fn old_peer() -> bool {
-    let mut script = cluster(1, reserving);
-    let old = script.add(reserving(1));
-    script.run_until("the 0.1.0 node joins", |script| script.has_lease(old));
-    script.run(2000);
-    overlaps_when_isolated(&mut script, 0)
 }
 
 fn mount_during_stall() -> bool {
@@ -211,7 +201,7 @@ fn with_successor_of(fences: Fences) -> (Script, NodeId) {
     script.nodes[1].is_stopped = false;
     script.run_until("it reads its eviction", |script| script.nodes[1].engine.may_resume());
     script.nodes[1].outputs.clear();
-    script.handle_stall(1, StallInput::Resume);
+    script.handle(1, Input::Resume);
     script.run_until("its successor joins", |script| script.has_lease(1) || has_given_up(script));
     (script, predecessor)
 }
@@ -224,14 +214,14 @@ fn unfenced_node_does_not_resume() -> bool {
     let (mut script, predecessor) = with_successor();
     script.run(3000);
     let is_early = recoverer_of(&script, predecessor).is_some();
-    script.handle_stall(1, StallInput::Reclaimed(true));
+    script.handle(1, Input::Reclaimed(true));
     script.run(3000);
     is_early || has_given_up(&script) || recoverer_of(&script, predecessor) != Some(1)
 }
 
 fn short_partition() -> bool {
     let mut script = cluster(2, reserving);
-    script.handle_stall(0, StallInput::SetDeadAfter(DeadAfter::from_ms(30_000).unwrap()));
+    script.handle(0, Input::SetDeadAfter(DeadAfter::from_ms(30_000).unwrap()));
     script.run(10_000);
     let epoch = script.nodes[0].engine.epoch().number;
     script.nodes[1].is_isolated = true;
@@ -251,7 +241,7 @@ fn late_heartbeat() -> bool {
     let (_, offset, bytes) = script.nodes[1].hanging[0].clone();
     script.set_write_policy(1, |_, _| WriteOutcome::Succeeds);
     script.complete_writes(1, Err(IoFailed));
-    script.handle_stall(1, StallInput::SetDeadAfter(DeadAfter::from_ms(30_000).unwrap()));
+    script.handle(1, Input::SetDeadAfter(DeadAfter::from_ms(30_000).unwrap()));
     script.put(1, offset, &bytes);
     overlaps_when_isolated(&mut script, 1)
 }
@@ -262,7 +252,7 @@ fn successor_that_could_fence() -> bool {
     script.nodes[1].reads_hang = true;
     script.nodes[0].is_stopped = true;
     script.run(1000);
-    script.handle_stall(1, StallInput::Reclaimed(true));
+    script.handle(1, Input::Reclaimed(true));
     script.run(3000);
     script.nodes[1]
         .outputs
@@ -290,7 +280,7 @@ fn removed_watchdog() -> bool {
     let mut script = cluster(2, reserving);
     let slot = member(&script, 1).slot;
     [Span::ms(91_000), Span(0)].into_iter().any(|watchdog| {
-        script.handle_stall(1, StallInput::FencingChanged { has_agent: false, trusts_silence: false, watchdog });
+        script.handle(1, Input::FencingChanged { has_agent: false, trusts_silence: false, watchdog });
         script.run(1000);
         script.register(slot).descriptor.watchdog != watchdog
     })

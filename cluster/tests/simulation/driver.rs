@@ -2,7 +2,6 @@
 //! the lease gate, and pets the watchdog. It also stands in for the filesystem by writing to journals.
 
 use cluster::engine::io::{Input, Output};
-use cluster::engine::stall::StallInput;
 use cluster::epoch::Epoch;
 use cluster::id::{NodeId, Nonce, Tick};
 
@@ -278,7 +277,7 @@ impl Simulation {
         if process.has_lost_membership && drained && !process.has_reported_drained {
             (process.has_reported_drained, process.services) = (true, None);
             if process.resuming.is_some() {
-                return self.stall_input(machine, number, StallInput::Resume);
+                return self.stall_input(machine, number, Input::Resume);
             }
             return self.input(machine, number, Input::Drained);
         }

@@ -3,10 +3,8 @@
 use super::disk::Disk;
 use super::machine::{Path, WriteFault};
 use super::process::Process;
-use super::stalls::Release;
 use super::{Event, FenceMode, LAYOUT, MS, S, Simulation, Us};
 use cluster::engine::io::Input;
-use cluster::engine::stall::StallInput;
 use cluster::id::NodeId;
 use cluster::times::{DeadAfter, Lease};
 
@@ -167,13 +165,10 @@ impl Simulation {
             Fault::Start => self.start(machine),
             Fault::MendNetwork => self.restore_network(),
             Fault::MendDisk => self.restore_disk(),
-            Fault::ChangeLease if self.release != Release::First && self.rng.permille(500) => {
+            Fault::ChangeLease if self.rng.permille(500) => {
                 let dead_after = DeadAfter::from_ms([2500, 7000, 15_000][self.rng.index(3)]).unwrap();
                 if let Some(process) = self.machines[machine].process.as_ref().map(|process| process.number) {
-                    self.schedule(
-                        self.now,
-                        Event::Stall { machine, process, input: StallInput::SetDeadAfter(dead_after) },
-                    );
+                    self.schedule(self.now, Event::Stall { machine, process, input: Input::SetDeadAfter(dead_after) });
                 }
             }
             Fault::ChangeLease => {

@@ -121,7 +121,11 @@ impl Simulation {
         self.machines[machine].process = Some(Process::new(number, config, now));
         self.machine_of.insert(number, machine);
         self.log(|| format!("m{machine}: process {number} starts"));
-        self.enable_stall_tolerance(machine, number);
+        if let Some(process) = self.process(machine, number) {
+            process.engine.enable_steady_reads();
+        }
+        let runs_services = self.rng.permille(700);
+        self.stall_input(machine, number, Input::RunsServices(runs_services));
         self.process_outputs(machine);
         self.schedule(self.now + 50 * MS, Event::Work { machine, process: number });
     }

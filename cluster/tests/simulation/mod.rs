@@ -25,7 +25,6 @@ use std::collections::BTreeMap;
 
 use cluster::area::{Layout, Seal};
 use cluster::engine::io::{FenceMethodKind, Input, Message, Token};
-use cluster::engine::stall::StallInput;
 use cluster::id::{NodeId, Nonce, Tick};
 use cluster::times::Lease;
 
@@ -74,7 +73,7 @@ pub fn seal() -> Seal {
 #[derive(Debug)]
 enum Event {
     Deliver { machine: usize, process: u64, input: Input },
-    Stall { machine: usize, process: u64, input: StallInput },
+    Stall { machine: usize, process: u64, input: Input },
     Timer { machine: usize, process: u64 },
     SectorArrives { flight: u64, index: usize },
     WriteCompleted { flight: u64, failed: bool },
@@ -134,7 +133,6 @@ pub struct Simulation {
     /// The number of events at the current instant, which detects a livelock.
     steps: u64,
     pub takeovers: u64,
-    pub release: stalls::Release,
     /// When an epoch first recorded each victim's fencing.
     fenced_at: BTreeMap<NodeId, Us>,
     /// How many nodes have resumed, and how many routine stalls were injected.

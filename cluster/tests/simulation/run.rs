@@ -11,7 +11,6 @@ use super::faults::{self, Fault};
 use super::invariants::heals::NodeView;
 use super::invariants::{heals, last_node_serves, leave_completes, survivors_are_connected};
 use super::machine::{Clock, Machine, Path};
-use super::stalls::Release;
 use super::{FenceMode, LAYOUT, MS, S, Simulation, Us};
 
 /// How a run ended.
@@ -111,7 +110,6 @@ impl Simulation {
             timeline: Vec::new(),
             steps: 0,
             takeovers: 0,
-            release: focus.release,
             fenced_at: BTreeMap::new(),
             resumed: 0,
             stalls: 0,
@@ -269,17 +267,11 @@ pub struct Focus {
     pub has_twins: bool,
     /// The run always includes a lasting partition.
     pub has_split: bool,
-    pub release: Release,
 }
 
-/// Runs one seed, mostly with nodes of the current release.
+/// Runs one seed without restrictions.
 pub fn run_seed(seed: u64, verbose: bool) -> Outcome {
-    let release = match seed % 7 {
-        0 => Release::First,
-        1 => Release::Mixed,
-        _ => Release::Current,
-    };
-    run_focused(seed, &Focus { release, ..Focus::default() }, verbose)
+    run_focused(seed, &Focus::default(), verbose)
 }
 
 /// Runs one seed under the restrictions of `focus`.
@@ -301,7 +293,7 @@ pub fn run_focused(seed: u64, focus: &Focus, verbose: bool) -> Outcome {
     if sim.failure.is_none() {
         sim.heal();
     }
-    if sim.failure.is_none() && focus.release == Release::Current && sim.rng.permille(250) {
+    if sim.failure.is_none() && sim.rng.permille(250) {
         sim.routine_stall();
     }
     if sim.failure.is_none() && (focus.has_split || sim.rng.permille(200)) {

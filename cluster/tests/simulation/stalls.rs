@@ -1,23 +1,11 @@
 //! Stall tolerance in the simulation: probes, services, nodes that resume, and a routine stall that must evict no node.
 
-use cluster::engine::stall::StallInput;
+use cluster::engine::io::Input;
 use cluster::id::{NodeId, Nonce, Tick};
 use cluster::times::{DISK_STALL, DeadAfter};
 
 use super::invariants::{resumed_before_fenced, services_stop_first};
 use super::{Event, FenceMode, MS, S, Simulation};
-
-/// The lunfs release that the nodes of a run have.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub enum Release {
-    /// Early 0.1.0: all times derive from the lease.
-    #[default]
-    First,
-    Current,
-    /// Each process is of either one. None runs services, because a joining node that runs early 0.1.0 does not honour
-    /// them.
-    Mixed,
-}
 
 /// A process that is resuming.
 #[derive(Debug, Clone, Copy)]
@@ -29,32 +17,21 @@ pub struct Resuming {
 }
 
 impl Simulation {
-    pub(super) fn enable_stall_tolerance(&mut self, machine: usize, number: u64) {
-        if self.release == Release::Current || self.release == Release::Mixed && self.rng.permille(500) {
-            if let Some(process) = self.process(machine, number) {
-                process.engine.enable_steady_reads();
-            }
-            self.stall_input(machine, number, StallInput::Enable);
-            let runs = self.release == Release::Current && self.rng.permille(700);
-            self.stall_input(machine, number, StallInput::RunsServices(runs));
-        }
-    }
-
-    pub(super) fn stall_input(&mut self, machine: usize, number: u64, input: StallInput) {
+    pub(super) fn stall_input(&mut self, machine: usize, number: u64, input: Input) {
         let (now, local) = (self.now, self.local_time(machine));
         let Some(process) = self.process(machine, number).filter(|process| !process.is_exiting) else { return };
         if let Some(until) = process.paused_until {
             return self.schedule(until + 1, Event::Stall { machine, process: number, input });
         }
-        match (input, &mut process.resuming) {
-            (StallInput::Reclaimed(true), Some(resuming)) if resuming.successor.is_some() => {
+        match (&input, &mut process.resuming) {
+            (Input::Reclaimed(true), Some(resuming)) if resuming.successor.is_some() => {
                 resuming.reclaimed_at.get_or_insert(now);
             }
-            (StallInput::Reclaimed(_), _) if process.engine.member().is_none() => return,
-            (StallInput::RunsServices(runs), _) => process.runs_services = runs,
+            (Input::Reclaimed(_), _) if process.engine.member().is_none() => return,
+            (Input::RunsServices(runs), _) => process.runs_services = *runs,
             _ => {}
         }
-        process.engine.handle_stall(input, local);
+        process.engine.handle(input, local);
         self.process_outputs(machine);
     }
 
@@ -80,7 +57,7 @@ impl Simulation {
             };
             if !self.rng.permille(self.loss_permille) {
                 let delay = if self.rng.permille(self.loss_permille) { 5 * S } else { 5 * MS };
-                let (when, input) = (self.now + self.rng.within(100..delay), StallInput::Received { from, probe });
+                let (when, input) = (self.now + self.rng.within(100..delay), Input::Probed { from, probe });
                 self.schedule(when, Event::Stall { machine: target, process, input });
             }
         }
@@ -111,7 +88,7 @@ impl Simulation {
     /// Schedules the result of the lock reclaim of a successor that has joined.
     pub(super) fn start_reclaim(&mut self, machine: usize, number: u64) {
         let when = self.now + if self.rng.permille(700) { self.rng.within(MS..S) } else { self.rng.within(S..25 * S) };
-        let input = StallInput::Reclaimed(self.rng.permille(900));
+        let input = Input::Reclaimed(self.rng.permille(900));
         self.schedule(when, Event::Stall { machine, process: number, input });
     }
 

@@ -146,11 +146,11 @@ fn clocks(probed: &[Probed<'_>]) -> Vec<Finding> {
     let mut findings = Vec::new();
     let mut offsets = Vec::new();
     for Probed { node, results } in probed.iter().filter(|probed| probed.node.is_live()) {
-        match results.iter().find_map(|(_, probe)| probe.udp.as_ref().ok()?.clock_offset_ms) {
+        match results.iter().find_map(|(_, probe)| Some(probe.udp.as_ref().ok()?.clock_offset_ms)) {
             Some(offset) => offsets.push((offset, format!("node {}", label(node)))),
             None => findings.push(Finding::skipped(
                 "clock",
-                format!("Node {} did not report its time: it is unreachable or runs an earlier release.", label(node)),
+                format!("Node {} did not report its time: it is unreachable.", label(node)),
             )),
         }
     }

@@ -30,7 +30,7 @@ use std::net::SocketAddrV6;
 
 use cluster::engine::Engine;
 use cluster::engine::io as membership;
-use cluster::engine::stall::{StallInput, StallProbe};
+use cluster::engine::stall::StallProbe;
 use cluster::engine::steady::SteadyRead;
 use cluster::epoch::Epoch;
 use cluster::id::{Nonce, Tick};
@@ -121,13 +121,7 @@ impl Node {
         };
         let Some(state) = incarnation.locks.reclaiming().filter(|state| *state != Reclaiming::Pending) else { return };
         incarnation.is_reclaiming = false;
-        self.handle_stall(StallInput::Reclaimed(state == Reclaiming::Done), now);
-    }
-
-    /// As [`Node::handle`]; see [`Engine::handle_stall`].
-    pub fn handle_stall(&mut self, input: StallInput, now: Tick) {
-        self.membership.handle_stall(input, now);
-        self.process_outputs(now);
+        self.handle(Input::Membership(membership::Input::Reclaimed(state == Reclaiming::Done)), now);
     }
 
     /// See [`Engine::enable_steady_reads`].
@@ -202,8 +196,8 @@ impl Node {
         self.out.pop_front()
     }
 
-    /// When to input [`membership::Input::DeadlinePassed`]. [`Node::handle`] and [`Node::handle_stall`] can change it;
-    /// lock requests do not.
+    /// When to input [`membership::Input::DeadlinePassed`]. [`Node::handle`] can change it; lock
+    /// requests do not.
     #[must_use]
     pub fn next_deadline(&self) -> Option<Tick> {
         self.membership.next_deadline()
@@ -237,12 +231,7 @@ impl Node {
 
     /// The lockspace of a new incarnation.
     fn new_locks(&mut self, node: cluster::id::NodeId) -> Lockspace {
-        let locks = Lockspace::new(lock_node(node));
-        let mut locks = if self.membership.tolerates_stalls() {
-            locks.with_extensions().with_payloads().with_calls()
-        } else {
-            locks
-        };
+        let mut locks = Lockspace::new(lock_node(node)).with_extensions().with_payloads().with_calls();
         if let Some(predecessor) = self.suspended.take() {
             locks.inherit(predecessor);
         }

@@ -1,5 +1,5 @@
 //! Encodes the probes of [stall tolerance](cluster::engine::stall) as datagrams. They have the format of a membership
-//! datagram, with a time in place of the sequence number and with types that release 0.1.0 ignores. They need no replay
+//! datagram, with a time in place of the sequence number and with types of their own. They need no replay
 //! protection: an old reply extends no deadline, and an old request postpones an eviction at most to the disk stall
 //! limit.
 

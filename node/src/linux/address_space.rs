@@ -54,7 +54,7 @@ fn lock(path: &Path, own: &HostProcess) -> io::Result<()> {
     ofd::try_lock(&file, LockType::Exclusive, byte_of(own))
 }
 
-/// Whether the byte of `daemon` is locked. A live daemon without the lock is of an older release or has another `/run`.
+/// Whether the byte of `daemon` is locked. A live daemon without the lock has another `/run`.
 /// It treats the mere exit of this process as a fencing confirmation.
 pub(super) fn is_registered(daemon: &HostProcess) -> bool {
     is_locked(daemon).unwrap_or(false)

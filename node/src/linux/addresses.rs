@@ -5,7 +5,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::time::Duration;
 
 use cluster::area::descriptor::ADDRESS_COUNT_MAX;
-use cluster::engine::stall::StallInput;
+use cluster::engine::io as membership;
 use if_addrs::Interface;
 
 use crate::runtime::member::Member;
@@ -96,7 +96,7 @@ pub(super) async fn follow(member: Member, publishes: bool) {
             searches += usize::from(misses_peer);
             let Ok(found) = tokio::task::spawn_blocking(move || interfaces.refreshed(&peers)).await else { return };
             interfaces = found;
-            member.handle_stall(StallInput::HasLink(interfaces.has_link()));
+            member.input(membership::Input::HasLink(interfaces.has_link()));
             if publishes {
                 member.publish(&interfaces.choice(searches / POLLS_PER_TURN));
             }

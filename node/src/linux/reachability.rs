@@ -1,9 +1,7 @@
 //! Tests whether a node is reachable, and reads its clock, from a process that is no member, such as `lunfs doctor`.
 //!
-//! A probe is two datagrams. The first is a membership ping, which every release answers. The second is a clock
-//! request: a ping under a derived key, whose reply carries the node's time in place of the sequence number. Earlier
-//! releases discard it. Both need the volume's key, and a reply is no larger than its request, so a node cannot amplify
-//! traffic.
+//! A probe is a clock request: a ping under a derived key, whose reply carries the node's time in place of the sequence
+//! number. It needs the volume's key, and a reply is no larger than its request, so a node cannot amplify traffic.
 
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -33,9 +31,8 @@ pub struct Reachability {
 /// An authenticated reply.
 #[derive(Debug, Clone, Copy)]
 pub struct Reply {
-    /// The node's clock minus this host's, in milliseconds. `None` if its release does not report it, or if those
-    /// replies were lost.
-    pub clock_offset_ms: Option<i64>,
+    /// The node's clock minus this host's, in milliseconds.
+    pub clock_offset_ms: i64,
 }
 
 /// Probes the node `nonce` at `address`. Takes at most two seconds.
@@ -55,32 +52,25 @@ pub(super) async fn ping(key: &[u8; 32], to: Nonce, address: SocketAddr) -> io::
         SocketAddr::V4(_) => UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).await?,
         SocketAddr::V6(_) => UdpSocket::bind((Ipv6Addr::UNSPECIFIED, 0)).await?,
     };
-    let mut result = Err(no_reply());
+    let key = clock_key(key);
     for _ in 0..UDP_ATTEMPTS {
         // A new sender for each attempt, so that a late reply cannot distort the clock offset.
         let request = MembershipDatagram { from: Nonce(super::random()), to, number: 1, message: Message::Ping };
         let sent_ms = unix_ms();
         let deadline = Instant::now() + UDP_TIMEOUT;
-        for key in [*key, clock_key(key)] {
-            socket.send_to(&request.encode(&key), address).await?;
-        }
+        socket.send_to(&request.encode(&key), address).await?;
         let mut datagram = [0; DATAGRAM_BYTES + 1];
         while let Ok(received) = timeout_at(deadline, socket.recv(&mut datagram)).await {
             let bytes = datagram.get(..received?).unwrap_or_default();
-            let reply = |key| {
-                MembershipDatagram::decode(&key, bytes)
-                    .filter(|decoded| (decoded.from, decoded.to) == (to, request.from))
-            };
-            if let Some(clock) = reply(clock_key(key)) {
+            if let Some(clock) = MembershipDatagram::decode(&key, bytes)
+                && (clock.from, clock.to) == (to, request.from)
+            {
                 let offset = i128::from(clock.number) - i128::from(sent_ms.midpoint(unix_ms()));
-                return Ok(Reply { clock_offset_ms: Some(i64::try_from(offset).unwrap_or(i64::MAX)) });
-            }
-            if reply(*key).is_some() {
-                result = Ok(Reply { clock_offset_ms: None });
+                return Ok(Reply { clock_offset_ms: i64::try_from(offset).unwrap_or(i64::MAX) });
             }
         }
     }
-    result
+    Err(no_reply())
 }
 
 fn unix_ms() -> u64 {
@@ -114,20 +104,18 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_probe_reads_the_clock_and_accepts_earlier_releases() {
+    async fn a_probe_reads_the_clock_of_the_right_node() {
         let pong = |key, number, bytes: &[u8]| {
             let ping = MembershipDatagram::decode(&key, bytes)?;
             Some(MembershipDatagram { from: NODE, to: ping.from, number, message: Message::Pong }.encode(&key))
         };
-        let (current, behind, earlier, other) = tokio::join!(
+        let (current, behind, other) = tokio::join!(
             probe_mock(|bytes| clock_reply(&KEY, bytes, unix_ms(), || NODE)),
             probe_mock(|bytes| pong(clock_key(&KEY), unix_ms() - 60_000, bytes)),
-            probe_mock(|bytes| pong(KEY, 1, bytes)),
             probe_mock(|bytes| clock_reply(&KEY, bytes, unix_ms(), || Nonce(6))),
         );
-        assert!(current.unwrap().clock_offset_ms.unwrap().abs() < 1000);
-        assert!((behind.unwrap().clock_offset_ms.unwrap() + 60_000).abs() < 1000);
-        assert_eq!(earlier.unwrap().clock_offset_ms, None);
+        assert!(current.unwrap().clock_offset_ms.abs() < 1000);
+        assert!((behind.unwrap().clock_offset_ms + 60_000).abs() < 1000);
         assert_eq!(other.unwrap_err().kind(), io::ErrorKind::TimedOut);
     }
 

@@ -1,4 +1,4 @@
-//! Keeps older releases out, through the version of the cluster area, while the volume has directory quotas.
+//! Keeps 0.1.0 out, through the version of the cluster area, while the volume has directory quotas.
 
 use std::sync::Weak;
 use std::time::Duration;
@@ -10,9 +10,8 @@ use futures_util::future::BoxFuture;
 use super::member::WeakMember;
 use super::{ClusterHandle, Core, rotation};
 
-/// How long to wait for the lock on the cluster area's header, or for the version of a new member.
+/// How long to wait for the lock on the cluster area's header.
 const WAIT_MAX: Duration = Duration::from_secs(10);
-const POLL: Duration = Duration::from_millis(50);
 
 /// A weak [`ClusterHandle`], through which a lock service reaches the node that owns it.
 pub(super) struct WeakClusterHandle {
@@ -39,9 +38,6 @@ impl ClusterHandle {
         let area = self.area();
         let copies = area.requires_directory_quotas().await;
         if copies.contains(&Some(!is_required)) || is_required && copies.contains(&None) {
-            if is_required {
-                self.refuse_older_members().await?;
-            }
             let lock = self.core.services.locks_of(&self.member);
             let lock = self.core.clock.timeout(WAIT_MAX, lock.hold(rotation::LOCK)).await;
             let _lock = lock.flatten().ok_or(FsError::Unanswered)?;
@@ -49,23 +45,6 @@ impl ClusterHandle {
                 AreaError::Device(error) => error.into(),
                 error => FsError::NotMountable(one_line(&error)),
             })?;
-        }
-        // Checks again, for an older node that read the header just before the change.
-        if is_required { self.refuse_older_members().await } else { Ok(()) }
-    }
-
-    async fn refuse_older_members(&self) -> Result<(), FsError> {
-        let began = self.member.now();
-        while !self.member.inspect(|node| node.membership().older_members().is_empty()) {
-            let older = self.known_older_members().join(", ");
-            if !older.is_empty() {
-                let cause = format!("lunfs 0.1.0 on {older} does not support directory quotas; upgrade it first");
-                return Err(FsError::NotMountable(cause));
-            }
-            if self.core.clock.elapsed(began) > WAIT_MAX {
-                return Err(FsError::Unanswered);
-            }
-            self.core.clock.sleep(POLL).await;
         }
         Ok(())
     }

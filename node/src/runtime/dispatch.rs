@@ -4,7 +4,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cluster::engine::io as membership;
-use cluster::engine::stall::StallInput;
 use cluster::epoch::Epoch;
 use cluster::id::{NodeId, Span, Tick};
 use fs_core::fs::Fs;
@@ -160,7 +159,7 @@ impl Core {
         for (node, name) in unfenced {
             if self.confirmed_dead.iter().any(|dead| nodes::matches_name(dead, node, &name)) {
                 let (slot, generation) = (node.slot, node.generation);
-                member.handle_input(Input::Membership(membership::Input::ConfirmDead { slot, generation }));
+                member.input(membership::Input::ConfirmDead { slot, generation });
             } else {
                 names.push(format!("{name} ({node})"));
             }
@@ -341,14 +340,14 @@ impl Core {
             gate.drained(member.drain_time()).await;
             match signal {
                 Signal::Suspended => member.report_drained(lease_end),
-                Signal::Resume => member.handle_stall(StallInput::Resume),
-                Signal::Drained => member.handle_input(Input::Membership(membership::Input::Drained)),
+                Signal::Resume => member.input(membership::Input::Resume),
+                Signal::Drained => member.input(membership::Input::Drained),
                 Signal::Leave { clean } => {
                     if clean {
                         frontend.release_file_locks();
                         locks.unlock_all().await;
                     }
-                    member.handle_input(Input::Membership(membership::Input::Leave { clean }));
+                    member.input(membership::Input::Leave { clean });
                 }
             }
         });

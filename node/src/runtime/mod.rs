@@ -42,7 +42,6 @@ use std::time::Duration;
 
 use block::device::BlockDevice;
 use cluster::engine::io as membership;
-use cluster::engine::stall::StallInput;
 use cluster::id::Tick;
 use cluster::times::{DeadAfter, Lease};
 use fs_core::fs::Fs;
@@ -224,14 +223,14 @@ impl ClusterNode {
 
     /// Changes the volume's lease and `dead_after`.
     pub fn set_times(&self, lease: Lease, dead_after: DeadAfter) {
-        self.member.handle_stall(StallInput::SetDeadAfter(dead_after));
-        self.member.handle_input(Input::Membership(membership::Input::SetLease(lease)));
+        self.member.input(membership::Input::SetDeadAfter(dead_after));
+        self.member.input(membership::Input::SetLease(lease));
     }
 
     /// When this node must begin to stop its services; `Tick(0)` once it is not a member. It can also move backwards.
     ///
-    /// It lasts only as long as the lease unless the node has given `StallInput::RunsServices(true)` to
-    /// [`Member::handle_stall`]. Give that only while the node owns a service, because after a total failure it delays
+    /// It lasts only as long as the lease unless the node has given `membership::Input::RunsServices(true)` to
+    /// [`Member::input`]. Give that only while the node owns a service, because after a total failure it delays
     /// a takeover by reservation.
     #[must_use]
     pub fn service_deadline(&self) -> watch::Receiver<Tick> {
@@ -273,7 +272,7 @@ impl ClusterNode {
 
     /// Tells the peers that the node is about to leave, so that it loses a tie in a partition.
     pub fn begin_unmount(&self) {
-        self.member.handle_stall(StallInput::Unmounting);
+        self.member.input(membership::Input::Unmounting);
     }
 
     /// Leaves the cluster, after the filesystem has ended. Unless its journal is `clean`, a peer recovers it.

@@ -50,11 +50,6 @@ impl ClusterHandle {
             if lagging.is_empty() {
                 return Ok(());
             }
-            let older = self.known_older_members();
-            if !older.is_empty() {
-                let cause = format!("lunfs 0.1.0 on {} does not support that; upgrade it first", older.join(", "));
-                return Err(error_reply(Errno::OPNOTSUPP, &cause));
-            }
             if clock.elapsed(began) > WAIT_MAX || self.has_ended() || self.member.has_left() {
                 let cause = format!(
                     "no confirmation from {}, so the old key may still be accepted; see 'lunfs status', then repeat \
@@ -65,13 +60,5 @@ impl ClusterHandle {
             }
             clock.sleep(PROMPT_INTERVAL).await;
         }
-    }
-
-    /// The names of the members that run 0.1.0. It omits a member whose version has not been read yet.
-    pub(super) fn known_older_members(&self) -> Vec<String> {
-        let (mut older, present) =
-            self.member.inspect(|node| (node.membership().older_members(), node.membership().present()));
-        older.retain(|name| present.iter().any(|peer| peer.name == *name && peer.version.is_some()));
-        older
     }
 }

@@ -3,7 +3,7 @@
 use std::pin::Pin;
 use std::sync::{Arc, OnceLock};
 
-use cluster::engine::stall::StallInput;
+use cluster::engine::io as membership;
 use cluster::engine::status::{MembershipRole, PeerStatus};
 use dlm::{LockId, Misuse};
 use fs_core::error::{FsError, one_line};
@@ -158,7 +158,7 @@ impl Node for ServiceNode {
     }
 
     fn set_runs_services(&self, runs_services: bool) {
-        self.member.handle_stall(StallInput::RunsServices(runs_services));
+        self.member.input(membership::Input::RunsServices(runs_services));
     }
 
     fn volume_id(&self) -> Option<String> {

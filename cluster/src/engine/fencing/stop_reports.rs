@@ -6,9 +6,7 @@
 //! * The node replies to a *query*. A peer sends that only after the eviction is decided and the last lease has
 //!   expired, so the next heartbeat that could renew the lease reads the eviction.
 //!
-//! Both stay true, so neither needs replay protection. They are stall probes with the time zero, which extend no
-//! deadline of an older node. Such a node takes an unprompted report for a request, so its reply looks like a query;
-//! but the sender is then no member any more.
+//! Both stay true, so neither needs replay protection. They are stall probes with the time zero.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -275,7 +275,7 @@ impl Engine {
         let stamp = self.stamp(node, heartbeat.sequence, now);
         let sector = heartbeat.encode_full(
             Some(LunfsVersion::own()),
-            tolerance,
+            Some(tolerance),
             self.tie_break,
             stamp.as_ref(),
             &self.config.seal,

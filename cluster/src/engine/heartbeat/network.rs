@@ -73,7 +73,7 @@ impl Engine {
     fn ping(&mut self, to: Nonce, now: Tick) {
         let has_replied =
             self.replied_at.get(&to).is_some_and(|at| now.since(*at) < self.times().keepalive().part(11, 10));
-        if !has_replied || !self.tolerates_stalls() {
+        if !has_replied {
             self.out.push_back(Output::Send { to, message: Message::Ping });
         }
     }

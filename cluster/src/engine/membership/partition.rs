@@ -115,17 +115,14 @@ impl Engine {
         matrix::survivors_in_order(&self.in_machine_order(alive, me), preferred, senders_of)
     }
 
-    /// Orders members by the identities of their machines, so that all volumes of those machines agree. If one member
-    /// cannot do that, all use the order of the slots.
+    /// Orders members by the identities of their machines, so that all volumes of those machines agree.
     pub(crate) fn in_machine_order(&self, members: SlotSet, me: NodeId) -> Vec<SlotNo> {
         let mut slots: Vec<SlotNo> = members.iter().collect();
-        if slots.iter().all(|slot| self.tie_break_of(*slot, me).orders_by_machine) {
-            let descriptor = |slot: SlotNo| match self.epoch.member(slot)? {
-                node if node == me => Some(&self.config.descriptor),
-                node => self.view.descriptor_of(node),
-            };
-            slots.sort_by_key(|slot| descriptor(*slot).map(|descriptor| descriptor.host.machine));
-        }
+        let descriptor = |slot: SlotNo| match self.epoch.member(slot)? {
+            node if node == me => Some(&self.config.descriptor),
+            node => self.view.descriptor_of(node),
+        };
+        slots.sort_by_key(|slot| descriptor(*slot).map(|descriptor| descriptor.host.machine));
         slots
     }
 

@@ -30,8 +30,7 @@ pub(crate) enum Resume {
 }
 
 impl Engine {
-    /// After `Evicted`: whether [`StallInput::Resume`](super::stall::StallInput::Resume) may be given instead of
-    /// `Drained`.
+    /// After `Evicted`: whether the input `Resume` may be given instead of `Drained`.
     #[must_use]
     pub fn may_resume(&self) -> bool {
         self.resume == Resume::Offered
@@ -74,7 +73,7 @@ impl Engine {
         let is_idle =
             self.is_joined && self.leaving.is_none() && self.recovering.is_empty() && self.resume == Resume::None;
         self.lose_membership(MembershipLossReason::Evicted);
-        if self.stall.is_enabled && is_idle && is_unfenced && was_stalled && !self.config.descriptor.is_single_node {
+        if is_idle && is_unfenced && was_stalled && !self.config.descriptor.is_single_node {
             self.resume = Resume::Offered;
         }
     }

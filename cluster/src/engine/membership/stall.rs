@@ -38,48 +38,9 @@ pub enum StallProbe {
     },
 }
 
-/// Inputs that early 0.1.0 did not have; see [`Engine::handle_stall`].
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum StallInput {
-    /// Turns stall tolerance on; give it before any other input. Without it, all times derive from the lease.
-    Enable,
-    /// The operator changes the volume's `dead_after`.
-    SetDeadAfter(DeadAfter),
-    /// Whether this node runs services. They get more than the lease from the next heartbeat on.
-    RunsServices(bool),
-    /// Whether a network interface through which this node has reached its peers is up.
-    HasLink(bool),
-    /// The node is about to leave.
-    Unmounting,
-    /// Starts an attempt to keep the locks and the journal after an eviction. If [`Engine::may_resume`], the driver may
-    /// give this instead of `Drained`, under the same conditions.
-    Resume,
-    /// The lock manager has reclaimed the predecessor's locks, or has failed to.
-    Reclaimed(bool),
-    /// An authenticated peer sent a probe.
-    Received {
-        /// The peer.
-        from: Nonce,
-        /// The probe.
-        probe: StallProbe,
-    },
-    /// The fencing policy has changed. A new watchdog must be armed before this, unless the node has no lease. A
-    /// removed one must stay armed until neither the node's heartbeat nor its register announces it; the engine
-    /// rewrites both.
-    FencingChanged {
-        /// This node has a fence agent, and agents of its peers may power it off.
-        has_agent: bool,
-        /// See [`Config::trusts_silence`](crate::engine::io::Config::trusts_silence).
-        trusts_silence: bool,
-        /// As in [`Input::Equipped`](crate::engine::io::Input::Equipped).
-        watchdog: Span,
-    },
-}
-
 /// The stall tolerance state of an engine.
 #[derive(Debug, Default)]
 pub(crate) struct StallState {
-    pub(crate) is_enabled: bool,
     setting: Option<Setting>,
     runs_services: bool,
     /// How long the current heartbeat allows services to run; `None`: only for the lease.
@@ -110,16 +71,11 @@ struct Contact {
 
 impl StallState {
     pub(crate) fn begin_incarnation(&mut self) {
-        *self = Self {
-            is_enabled: self.is_enabled,
-            setting: self.setting,
-            runs_services: self.runs_services,
-            ..Self::default()
-        };
+        *self = Self { setting: self.setting, runs_services: self.runs_services, ..Self::default() };
     }
 
     pub(crate) fn send(&mut self, to: Nonce, probe: StallProbe) {
-        if self.is_enabled && self.probes.len() < PROBES_MAX {
+        if self.probes.len() < PROBES_MAX {
             self.probes.push_back((to, probe));
         }
     }
@@ -130,47 +86,23 @@ impl StallState {
 }
 
 impl Engine {
-    /// As [`Engine::handle`]. Afterwards call [`Engine::poll_probe`] as well.
-    pub fn handle_stall(&mut self, input: StallInput, now: Tick) {
-        match input {
-            StallInput::Enable => (self.stall.is_enabled, self.tie_break.orders_by_machine) = (true, true),
-            StallInput::SetDeadAfter(dead_after) => {
-                let serial = self.stall.setting.map_or(0, |setting| setting.serial).saturating_add(1);
-                self.stall.setting = Some(Setting { serial, dead_after });
-                self.heartbeat.schedule_by(now);
-            }
-            StallInput::RunsServices(runs) => {
-                if runs && !self.stall.runs_services {
-                    self.heartbeat.schedule_by(now);
-                }
-                self.stall.runs_services = runs;
-            }
-            StallInput::HasLink(has_link) => self.tie_break.lacks_link = !has_link,
-            StallInput::Unmounting => self.tie_break.is_unmounting = true,
-            StallInput::Resume => self.begin_resume(now),
-            StallInput::Reclaimed(true) => self.handle_reclaimed(now),
-            StallInput::Reclaimed(false) => self.fail_resume(),
-            StallInput::Received { from, probe } => self.probe_received(from, probe, now),
-            StallInput::FencingChanged { has_agent, trusts_silence, watchdog } => {
-                self.announce(Fences::AGENT, has_agent);
-                self.config.descriptor.watchdog = watchdog;
-                self.config.has_agent = has_agent;
-                self.config.trusts_silence = trusts_silence;
-            }
+    pub(crate) fn set_dead_after(&mut self, dead_after: DeadAfter, now: Tick) {
+        let serial = self.stall.setting.map_or(0, |setting| setting.serial).saturating_add(1);
+        self.stall.setting = Some(Setting { serial, dead_after });
+        self.heartbeat.schedule_by(now);
+    }
+
+    pub(crate) fn set_runs_services(&mut self, runs: bool, now: Tick) {
+        if runs && !self.stall.runs_services {
+            self.heartbeat.schedule_by(now);
         }
-        self.handle(crate::engine::io::Input::DeadlinePassed, now);
+        self.stall.runs_services = runs;
     }
 
     /// Adds `fences` to the following heartbeats, or removes them.
     pub const fn announce(&mut self, fences: Fences, is_set: bool) {
         let own = &mut self.config.descriptor.fences.0;
         *own = if is_set { *own | fences.0 } else { *own & !fences.0 };
-    }
-
-    /// Whether [`StallInput::Enable`] was given.
-    #[must_use]
-    pub const fn tolerates_stalls(&self) -> bool {
-        self.stall.is_enabled
     }
 
     /// The next probe to send, and its receiver. To be called after every input until there is none.
@@ -183,7 +115,7 @@ impl Engine {
     pub fn dead_after(&self) -> DeadAfter {
         let lease = self.epoch.lease;
         // Early 0.1.0 stored an explicit lease without a setting, and evicted after that lease.
-        let unset = if self.stall.is_enabled && lease == Lease::DEFAULT { DeadAfter::DEFAULT } else { lease.into() };
+        let unset = if lease == Lease::DEFAULT { DeadAfter::DEFAULT } else { lease.into() };
         self.stall.setting.map_or(unset, |setting| setting.dead_after).max(lease.into())
     }
 
@@ -195,10 +127,7 @@ impl Engine {
             return Tick(0);
         }
         let peers = || self.epoch.members.iter().filter(|node| node.nonce != self.nonce);
-        // A node that runs early 0.1.0 takes over when the lease has expired.
-        let is_honoured =
-            peers().all(|node| self.view.heartbeat_of(*node).is_none() || self.tolerance_of(*node).is_some());
-        let Some(allowed) = self.stall.allowed.filter(|_| is_honoured || mutant!(OldPeerTrustedWithServices)) else {
+        let Some(allowed) = self.stall.allowed else {
             return Tick(self.lease_until.0.saturating_sub(DeadAfter::MIN.stop_time().0));
         };
         let confirmed = peers().map(|node| self.stall.contact(*node).confirmed);
@@ -210,14 +139,14 @@ impl Engine {
     }
 
     /// The tolerance for the heartbeat that is about to be written. A smaller one applies from now on.
-    pub(crate) fn prepare_tolerance(&mut self) -> Option<Tolerance> {
+    pub(crate) fn prepare_tolerance(&mut self) -> Tolerance {
         let dead_after = self.dead_after();
         let stall = &mut self.stall;
-        stall.stated = (stall.is_enabled && stall.runs_services).then_some(dead_after);
+        stall.stated = stall.runs_services.then_some(dead_after);
         if !mutant!(ShorterDeadAfterAppliedLate) {
             stall.allowed = stall.allowed.min(stall.stated);
         }
-        stall.is_enabled.then_some(Tolerance { dead_after, runs_services: stall.runs_services, setting: stall.setting })
+        Tolerance { dead_after, runs_services: stall.runs_services, setting: stall.setting }
     }
 
     pub(crate) fn heartbeat_failed(&mut self, now: Tick) {
@@ -235,17 +164,16 @@ impl Engine {
 
     /// After a read, adopts the newest `dead_after` setting in any heartbeat, and drops the contacts of departed nodes.
     pub(crate) fn adopt_setting(&mut self) {
-        if self.stall.is_enabled {
-            let settings = self.view.slots().filter_map(|(_, view)| view.tolerance?.setting);
-            self.stall.setting = settings.max().max(self.stall.setting);
-        }
+        let settings = self.view.slots().filter_map(|(_, view)| view.tolerance?.setting);
+        self.stall.setting = settings.max().max(self.stall.setting);
         let epoch = &self.epoch;
         self.stall.peers.retain(|nonce, _| epoch.lists_nonce(*nonce));
     }
 
-    /// The tolerance in the last heartbeat of exactly this incarnation; `None` if it runs early 0.1.0.
+    /// The tolerance in the last heartbeat of exactly this incarnation; `None` if it has none, as a failed node
+    /// of early 0.1.0.
     fn tolerance_of(&self, node: NodeId) -> Option<Tolerance> {
-        self.view.heartbeat_of(node).filter(|_| self.stall.is_enabled).and(self.view.slot(node.slot)?.tolerance)
+        self.view.heartbeat_of(node).and(self.view.slot(node.slot)?.tolerance)
     }
 
     /// The `dead_after` that applies to `node`; `None`: only its lease counts.
@@ -301,7 +229,7 @@ impl Engine {
         }
     }
 
-    fn probe_received(&mut self, from: Nonce, probe: StallProbe, now: Tick) {
+    pub(crate) fn probe_received(&mut self, from: Nonce, probe: StallProbe, now: Tick) {
         if !self.epoch.lists_nonce(from) || self.handle_stop_probe(from, probe) {
             return;
         }

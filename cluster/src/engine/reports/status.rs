@@ -77,16 +77,6 @@ impl Engine {
         requests.filter_map(|request| self.view.version(request.nonce)).collect()
     }
 
-    /// The names of the members that run 0.1.0. That release writes no version, so a member counts as such until its
-    /// version has been read.
-    #[must_use]
-    pub fn older_members(&self) -> Vec<String> {
-        let is_older =
-            |it: &PresentNode| self.epoch.has(it.node) && !it.version.is_some_and(LunfsVersion::is_supported);
-        let name = |it: PresentNode| if it.name.is_empty() { it.node.to_string() } else { it.name };
-        self.present().into_iter().filter(is_older).map(name).collect()
-    }
-
     /// The status of all members and victims of the current epoch, in slot order.
     #[must_use]
     pub fn peer_statuses(&self, now: Tick) -> Vec<PeerStatus> {

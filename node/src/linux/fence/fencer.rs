@@ -27,8 +27,6 @@ use crate::runtime::platform::{Duty, Fencer};
 
 /// The interval at which the state of a victim is polled.
 const POLL: Duration = Duration::from_secs(1);
-/// The longest cache timeout of release 0.1.0, whose guardian invalidates only pages.
-const OLD_CACHE_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// A member together with the fencing methods of this host.
 #[derive(Clone)]
@@ -224,7 +222,6 @@ async fn wait_for_daemon_exit(fencer: Arc<HostFencer>, host: HostProcess) -> io:
     // SAFETY: `process` owns its descriptor, and nothing replaces or closes that before the registration ends.
     let process = unsafe { AsyncFd::register_with_interest(process, Interest::READABLE) }?;
     process.readable().await?.retain_ready();
-    tokio::time::sleep(OLD_CACHE_TIMEOUT).await;
     // A note also stays set if no guardian has invalidated the kernel's caches. The wait for writes then outlasts their
     // timeouts.
     let guarded = tokio::task::spawn_blocking(move || {

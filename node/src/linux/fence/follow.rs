@@ -12,8 +12,8 @@ use cluster::area::heartbeat::Heartbeat;
 use cluster::area::layout::SECTOR_BYTES;
 use cluster::area::policy::Policy;
 use cluster::area::register::RegisterRecord;
+use cluster::engine::io as membership;
 use cluster::engine::io::Piece;
-use cluster::engine::stall::StallInput;
 use cluster::id::{Nonce, Span};
 
 use super::describe_error;
@@ -153,9 +153,9 @@ impl FencingMember {
         Ok(())
     }
 
-    fn methods_with(&self, watchdog: Option<&TestedWatchdog>) -> StallInput {
+    fn methods_with(&self, watchdog: Option<&TestedWatchdog>) -> membership::Input {
         let fencer = &self.fencer;
-        StallInput::FencingChanged {
+        membership::Input::FencingChanged {
             has_agent: fencer.agent().is_some(),
             trusts_silence: fencer.trusts_silence(),
             watchdog: watchdog.map_or(Span(0), TestedWatchdog::fires_within),
@@ -175,7 +175,7 @@ impl FencingMember {
             Fences::REBOOT.with(Fences::RESET_TEST),
             device.is_some_and(|device| self.fencer.reboot.covers(device)),
         );
-        self.handle_stall(self.methods_with(self.fencer.watchdog().as_deref()));
+        self.input(self.methods_with(self.fencer.watchdog().as_deref()));
     }
 
     /// Tests the chosen watchdog. Returns it, not armed, if there is one and it works.
@@ -196,7 +196,7 @@ impl FencingMember {
             let input = member.methods_with(Some(&tested));
             // A node without a lease would neither pet nor disarm it.
             let is_in_use =
-                member.handle_stall_if_leased(input, || *member.fencer.watchdog.lock() = Some(Arc::clone(&tested)));
+                member.input_if_leased(input, || *member.fencer.watchdog.lock() = Some(Arc::clone(&tested)));
             if is_in_use {
                 tracing::info!(timeout_ms = tested.fires_within().as_ms(), "watchdog armed");
                 return Ok(());
@@ -211,7 +211,7 @@ impl FencingMember {
 
     /// Stops announcing the watchdog, waits until the disk shows that, and disarms it.
     async fn retract_watchdog(&self, tested: Arc<TestedWatchdog>) {
-        self.handle_stall(self.methods_with(None));
+        self.input(self.methods_with(None));
         let started = Instant::now();
         while self.announces_watchdog().await {
             tokio::time::sleep(RETRACT_POLL).await;

@@ -151,7 +151,7 @@ pub(crate) fn clock_reply(
     )
 }
 
-/// The key of clock requests, which older releases therefore ignore.
+/// The key of clock requests, which tells them from membership datagrams.
 pub(crate) fn clock_key(key: &[u8; 32]) -> [u8; 32] {
     key.map(|byte| byte ^ 0x5c)
 }

@@ -33,7 +33,6 @@ use cluster::area::descriptor::{Fences, NodeDescriptor, Protocols};
 use cluster::area::keys::KeyState;
 use cluster::engine::Engine;
 use cluster::engine::io as membership;
-use cluster::engine::stall::StallInput;
 use cluster::id::{Span, Tick};
 use dlm::wire::Payload;
 use dlm::{GlimpseId, LockId, Misuse};
@@ -236,7 +235,7 @@ impl Member {
         member.0.state.lock().node.enable_steady_reads();
         let inherited = member.0.client.frontend().and_then(Frontend::durable).map(|durable| durable.heartbeat);
         member.0.state.lock().node.verify_continuity(inherited, member.is_writer());
-        member.handle_stall(StallInput::Enable);
+        member.input(membership::Input::DeadlinePassed);
         let receiver = member.clock().spawn_abortable(datagrams::receive(member.clone()));
         member.clock().spawn(run_timer(member.clone(), receiver));
         member
@@ -279,13 +278,18 @@ impl Member {
         self.update(|state| state.queue.push_event(event));
     }
 
+    /// Passes an input to the membership.
+    pub fn input(&self, input: membership::Input) {
+        self.handle_input(Input::Membership(input));
+    }
+
     /// If the node has a lease, calls `prepare` and handles `input` in one step. Returns whether it had.
-    pub(crate) fn handle_stall_if_leased(&self, input: StallInput, prepare: impl FnOnce()) -> bool {
+    pub(crate) fn input_if_leased(&self, input: membership::Input, prepare: impl FnOnce()) -> bool {
         self.update(|state| {
             let has_lease = state.node.membership().has_lease();
             if has_lease {
                 prepare();
-                state.node.handle_stall(input, self.now());
+                state.node.handle(Input::Membership(input), self.now());
             }
             has_lease
         })
@@ -347,9 +351,10 @@ impl Member {
             return;
         }
         self.update(|state| {
-            // The client inputs these two only when none of its writes is in flight.
+            // The client inputs these only when none of its writes is in flight.
             state.is_leaving |= matches!(input, Input::Membership(membership::Input::Leave { .. }));
-            state.is_drained |= state.is_leaving || matches!(input, Input::Membership(membership::Input::Drained));
+            state.is_drained |= state.is_leaving
+                || matches!(input, Input::Membership(membership::Input::Drained | membership::Input::Resume));
             state.node.handle(input, self.now());
             self.process_stall_outputs(state);
         });
@@ -487,7 +492,7 @@ async fn run_timer(member: Member, receiver: AbortHandle) {
         let Some(deadline) = deadline else { return receiver.abort() };
         let wait = Duration::from_micros(deadline.since(member.now()).0);
         if wait.is_zero() {
-            member.handle_input(Input::Membership(membership::Input::DeadlinePassed));
+            member.input(membership::Input::DeadlinePassed);
             continue;
         }
         member.clock().timeout(wait, member.0.deadline.notified()).await;

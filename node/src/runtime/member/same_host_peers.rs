@@ -49,7 +49,7 @@ async fn report_exit(member: Member, node: NodeId, host: HostProcess) {
     match member.fencer().wait_for_exit(host).await {
         Ok(has_write_in_flight) => {
             tracing::info!(%node, writes_in_flight = has_write_in_flight, "daemon of same-host peer exited");
-            member.handle_input(Input::Membership(membership::Input::Exited { node, in_doubt: has_write_in_flight }));
+            member.input(membership::Input::Exited { node, in_doubt: has_write_in_flight });
         }
         // Its missing heartbeats will reveal a failure instead.
         Err(error) => tracing::debug!(%node, %error, "cannot monitor the daemon of a same-host peer"),

@@ -185,7 +185,7 @@ impl Member {
         let work = work(self.clone());
         self.clock().spawn(async move {
             if let Some(input) = work.await {
-                member.handle_input(Input::Membership(input));
+                member.input(input);
             }
         });
     }

@@ -1,7 +1,7 @@
 //! The driver's part of [stall tolerance](cluster::engine::stall): it sends and receives probes, and publishes the
 //! service deadline.
 
-use cluster::engine::stall::StallInput;
+use cluster::engine::io as membership;
 use cluster::id::Tick;
 use tokio::sync::watch;
 
@@ -9,16 +9,6 @@ use super::{Member, State};
 use crate::engine::probe::Datagram;
 
 impl Member {
-    /// Passes a [`StallInput`] to the node.
-    pub fn handle_stall(&self, input: StallInput) {
-        self.update(|state| {
-            // Like `Drained`, it is given when no write is in flight.
-            state.is_drained |= input == StallInput::Resume;
-            state.node.handle_stall(input, self.now());
-            self.process_stall_outputs(state);
-        });
-    }
-
     /// Follows [`Engine::service_deadline`](cluster::engine::Engine::service_deadline).
     #[must_use]
     pub fn service_deadline(&self) -> watch::Receiver<Tick> {
@@ -48,7 +38,7 @@ impl Member {
         let is_premature =
             probe.is_stop_query() && self.0.client.services().is_some_and(|services| !services.is_idle());
         if to == self.inspect(|node| node.membership().nonce()) && !is_premature {
-            self.handle_stall(StallInput::Received { from, probe });
+            self.input(membership::Input::Probed { from, probe });
         }
         true
     }

@@ -94,7 +94,7 @@ async fn peer_that_stops_reading_loses_its_stream_and_the_sender_stays() {
     drop(wake);
     while !matches!(peer_events.recv().await.unwrap(), PeerEvent::Ended { .. }) {}
     mesh.stop();
-    member.handle_input(Input::Membership(membership::Input::Leave { clean: true }));
+    member.input(membership::Input::Leave { clean: true });
     loop {
         match outputs.recv().await.unwrap() {
             Output::StreamLost { peer } => panic!("{peer} is to blame, and this node would leave"),
