@@ -145,6 +145,7 @@ fn decode(kind: Kind, bytes: &[u8]) -> bool {
             );
             true
         }),
+        Kind::Policy | Kind::FenceTest | Kind::Fault | Kind::Roster => unreachable!("no such record is sealed here"),
     }
 }
 

@@ -88,7 +88,7 @@ fn reseal(seal: &Seal, kind: Kind, offset: u64, record: &mut [u8]) {
             register.descriptor.host = HostProcess::default();
             register.encode(seal, offset)
         }),
-        Kind::Header | Kind::Ring | Kind::Pointer => None,
+        _ => None,
     };
     if let Some(changed) = changed.filter(|changed| changed.len() == record.len()) {
         record.copy_from_slice(&changed);

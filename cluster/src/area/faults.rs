@@ -5,8 +5,8 @@ use block::device::DeviceError;
 
 use super::Area;
 use super::layout::{Layout, SECTOR_BYTES};
+use super::seal::Kind;
 use super::seal::SEAL_BYTES;
-use super::seal::later_kind::FAULT;
 use super::survey::range;
 
 /// The number of records.
@@ -33,7 +33,7 @@ impl Area {
         let bytes = self.read_range(sector_offset(&header.layout, 0), u64::from(RECORD_COUNT) * SECTOR_BYTES).await?;
         let content = |index: u8| {
             let record = bytes.get(range(u64::from(index) * SECTOR_BYTES, SECTOR_BYTES))?;
-            let body = header.seal.open_as(FAULT, sector_offset(&header.layout, index), record).ok()?;
+            let body = header.seal.open(Kind::Fault, sector_offset(&header.layout, index), record).ok()?;
             Some(body.get(..=body.iter().rposition(|byte| *byte != 0)?)?.to_vec())
         };
         Ok((0..RECORD_COUNT).map(|index| content(index).unwrap_or_default()).collect())
@@ -48,7 +48,7 @@ impl Area {
         let mut record = [&[0; SEAL_BYTES], content].concat();
         let offset = sector_offset(&header.layout, index % RECORD_COUNT);
         record.resize(SEAL_BYTES + CONTENT_BYTES_MAX, 0);
-        header.seal.close_as(FAULT, offset, &mut record);
+        header.seal.close(Kind::Fault, offset, &mut record);
         self.write(offset, &record).await
     }
 }

@@ -9,8 +9,7 @@ use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
 use super::Area;
 use super::layout::{Layout, SECTOR_BYTES};
-use super::seal::later_kind::{FENCE_TEST, POLICY};
-use super::seal::{Flaw, Seal, unsealed_record};
+use super::seal::{Flaw, Kind, Seal, unsealed_record};
 use super::survey::range;
 use crate::id::{NodeId, Nonce, SlotNo};
 
@@ -71,12 +70,13 @@ impl Policy {
             silence: self.silence.into(),
         };
         let mut record = unsealed_record(SECTOR_BYTES, &raw);
-        seal.close_as(POLICY, offset, &mut record);
+        seal.close(Kind::Policy, offset, &mut record);
         record
     }
 
     fn decode(seal: &Seal, offset: u64, record: &[u8]) -> Result<(u64, Self), Flaw> {
-        let (raw, _) = RawPolicy::read_from_prefix(seal.open_as(POLICY, offset, record)?).map_err(|_| Flaw::Short)?;
+        let (raw, _) =
+            RawPolicy::read_from_prefix(seal.open(Kind::Policy, offset, record)?).map_err(|_| Flaw::Short)?;
         let all = [Reserve::Auto, Reserve::Never, Reserve::Scsi, Reserve::Nvme];
         let reserve = all.get(usize::from(raw.reserve)).copied().ok_or(Flaw::Field("reservation mode"))?;
         let policy = Self { reserve, agent: raw.agent == 1, watchdog: raw.watchdog == 1, silence: raw.silence == 1 };
@@ -134,7 +134,7 @@ impl Stored {
         let newest = valid.max_by_key(|(_, (sequence, _))| *sequence);
         let flaw = copies.iter().filter_map(|(_, decoded)| decoded.err()).find(|flaw| *flaw != Flaw::Empty);
         let body =
-            seal.open_as(FENCE_TEST, sector_offset(layout, TEST_SECTOR), record(TEST_SECTOR)).unwrap_or_default();
+            seal.open(Kind::FenceTest, sector_offset(layout, TEST_SECTOR), record(TEST_SECTOR)).unwrap_or_default();
         let raw = RawTestRequest::read_from_prefix(body).ok().map(|(raw, _)| raw);
         let tester = raw.filter(|raw| raw.tester != 0).map(|raw| (SlotNo(raw.tester_slot), Nonce(raw.tester.get())));
         let wants_reset = raw.is_some_and(|raw| raw.wants_reset != 0);
@@ -206,7 +206,7 @@ impl Area {
             wants_reset: wants_reset.into(),
         };
         let mut record = unsealed_record(SECTOR_BYTES, &raw);
-        header.seal.close_as(FENCE_TEST, offset, &mut record);
+        header.seal.close(Kind::FenceTest, offset, &mut record);
         self.write(offset, &record).await
     }
 }
@@ -276,7 +276,7 @@ mod tests {
             let (seal, layout, mut body) = (Seal { cluster: [1; 16], key: [2; 32] }, Layout::SMALL, body);
             body[8] = mode;
             let mut record = unsealed_record(SECTOR_BYTES, &body);
-            seal.close_as(POLICY, sector_offset(&layout, 0), &mut record);
+            seal.close(Kind::Policy, sector_offset(&layout, 0), &mut record);
             let found = Stored::decode(&seal, &layout, &record);
             prop_assert_eq!(found.corruption.is_some(), mode > 3);
             prop_assert_eq!(found.policy.silence, mode <= 3 && body[11] == 1);

@@ -14,8 +14,8 @@ use super::Area;
 use super::descriptor::NAME_BYTES_MAX;
 use super::layout::{Layout, SECTOR_BYTES};
 use super::release::{LunfsVersion, VERSION_BYTES};
+use super::seal::Kind;
 use super::seal::SEAL_BYTES;
-use super::seal::later_kind::ROSTER;
 use super::survey::range;
 use crate::epoch::{Epoch, MEMBER_COUNT_MAX};
 use crate::id::{Generation, NodeId, SlotNo};
@@ -296,7 +296,9 @@ impl Area {
         let bytes = self.read_range(copy_offset(&header.layout, 0), 2 * COPY_BYTES).await?;
         Ok([0, 1].map(|copy| {
             let record = bytes.get(range(copy * COPY_BYTES, COPY_BYTES)).unwrap_or_default();
-            Roster::decode(header.seal.open_as(ROSTER, copy_offset(&header.layout, copy), record).unwrap_or_default())
+            Roster::decode(
+                header.seal.open(Kind::Roster, copy_offset(&header.layout, copy), record).unwrap_or_default(),
+            )
         }))
     }
 
@@ -327,7 +329,7 @@ impl Area {
         for (copy, _) in &outdated {
             let mut record = [vec![0; SEAL_BYTES], merged.encode()].concat();
             record.resize(range(0, COPY_BYTES).end, 0);
-            header.seal.close_as(ROSTER, copy_offset(&header.layout, *copy), &mut record);
+            header.seal.close(Kind::Roster, copy_offset(&header.layout, *copy), &mut record);
             self.write(copy_offset(&header.layout, *copy), &record).await?;
         }
         Ok(!outdated.is_empty())

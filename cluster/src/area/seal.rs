@@ -11,8 +11,8 @@ pub const VERSION: u16 = 2;
 /// A header with 1 in this byte has [version 3](super::header_version). An update changes only the first 512 bytes.
 pub(super) const FEATURE_AT: usize = 511;
 
-fn version_of(kind: u16, record: &[u8]) -> u16 {
-    VERSION + u16::from(kind == Kind::Header as u16 && record.get(FEATURE_AT) == Some(&1))
+fn version_of(kind: Kind, record: &[u8]) -> u16 {
+    VERSION + u16::from(kind == Kind::Header && record.get(FEATURE_AT) == Some(&1))
 }
 
 /// Kind of a record.
@@ -31,14 +31,14 @@ pub enum Kind {
     Ring = 5,
     /// Pointer to the area of an adopted volume.
     Pointer = 6,
-}
-
-/// Record kinds that were added after [`Kind`] was released. It cannot grow, because callers match it exhaustively.
-pub(super) mod later_kind {
-    pub(in crate::area) const POLICY: u16 = 7;
-    pub(in crate::area) const FENCE_TEST: u16 = 8;
-    pub(in crate::area) const FAULT: u16 = 9;
-    pub(in crate::area) const ROSTER: u16 = 10;
+    /// Fencing policy.
+    Policy = 7,
+    /// State of a fencing test.
+    FenceTest = 8,
+    /// Fault record of a node.
+    Fault = 9,
+    /// Roster of the nodes that have mounted the volume.
+    Roster = 10,
 }
 
 /// First bytes of each record.
@@ -127,13 +127,9 @@ impl Seal {
     /// Seals `record`, which belongs at `offset` in the area, by filling in its prefix. A record shorter than a seal is
     /// left unchanged.
     pub fn close(&self, kind: Kind, offset: u64, record: &mut [u8]) {
-        self.close_as(kind as u16, offset, record);
-    }
-
-    pub(super) fn close_as(&self, kind: u16, offset: u64, record: &mut [u8]) {
         let head = RawSeal {
             magic: MAGIC.into(),
-            kind: U16::new(kind),
+            kind: U16::new(kind as u16),
             version: version_of(kind, record).into(),
             cluster: self.cluster,
             place: offset.into(),
@@ -158,11 +154,7 @@ impl Seal {
     /// # Errors
     /// The first check that the record fails.
     pub fn open<'a>(&self, kind: Kind, offset: u64, record: &'a [u8]) -> Result<&'a [u8], Flaw> {
-        self.open_as(kind as u16, offset, record)
-    }
-
-    pub(super) fn open_as<'a>(&self, kind: u16, offset: u64, record: &'a [u8]) -> Result<&'a [u8], Flaw> {
-        let (head, body) = check_form_as(kind, record)?;
+        let (head, body) = check_form(kind, record)?;
         if head.cluster != self.cluster {
             return Err(Flaw::Cluster);
         }
@@ -190,10 +182,6 @@ impl Seal {
 
 /// Makes the checks that need no key: magic number, version, kind and checksum.
 pub(crate) fn check_form(kind: Kind, record: &[u8]) -> Result<(RawSeal, &[u8]), Flaw> {
-    check_form_as(kind as u16, record)
-}
-
-fn check_form_as(kind: u16, record: &[u8]) -> Result<(RawSeal, &[u8]), Flaw> {
     let (head, body) = RawSeal::read_from_prefix(record).map_err(|_| Flaw::Short)?;
     if head.magic.get() != MAGIC {
         return Err(if record.iter().all(|byte| *byte == 0) { Flaw::Empty } else { Flaw::Foreign });
@@ -201,7 +189,7 @@ fn check_form_as(kind: u16, record: &[u8]) -> Result<(RawSeal, &[u8]), Flaw> {
     if ![VERSION, version_of(kind, record)].contains(&head.version.get()) {
         return Err(Flaw::Version(head.version.get()));
     }
-    if head.kind.get() != kind {
+    if head.kind.get() != kind as u16 {
         return Err(Flaw::Kind);
     }
     let crc = crc32c::crc32c(record.get(..CRC_AT).unwrap_or_default());
