@@ -159,7 +159,7 @@ async fn join(
     let cluster_node = if plan.options.single {
         keep_out(device, &identity, fs_options, Some(frontend)).await?
     } else {
-        Some(ClusterNode::join_as(Arc::clone(device), &identity, Some(frontend)).await?)
+        Some(ClusterNode::join(Arc::clone(device), &identity, Some(frontend)).await?)
     };
     if let Some(copies) = copies
         && let Err(error) = copies.after_joining().await

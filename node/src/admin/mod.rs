@@ -38,7 +38,7 @@ pub async fn keep_out(
     if device.geometry().read_only {
         return refuse_if_used(device).await.map(|()| None);
     }
-    match ClusterNode::join_single_as(device, identity, frontend).await {
+    match ClusterNode::join_single(device, identity, frontend).await {
         // Usually a copy of a mounted volume. Its journals stay untouched, because their owners may return.
         Err(error @ MountError::NodesMayLive { .. }) if options.read_only => {
             tracing::warn!("mounting read-only without journal replay: {}", one_line(&error));

@@ -14,6 +14,9 @@ use fs_core::mount::read_superblock;
 use fs_core::types::attr::InodeFlags;
 
 use crate::linux::clock::Clock;
+use cluster::area::seal::Flaw;
+
+use crate::error::MountError;
 
 /// Opens the cluster area of the volume on `device`, and restores the pointer to it if that was erased.
 ///
@@ -74,4 +77,20 @@ pub(crate) async fn file(device: Arc<dyn BlockDevice>) -> Result<Option<Extent>,
     };
     fs.unmount().await?;
     Ok(found)
+}
+
+/// The error for an area that cannot be opened: `UnknownArea` if it may exist, with live nodes that this node cannot see.
+pub(super) fn mount_error(error: AreaError) -> MountError {
+    match error {
+        AreaError::Header(Flaw::Version(_)) | AreaError::Device(_) => MountError::UnknownArea(error),
+        error => MountError::Area(error),
+    }
+}
+
+/// The area that was opened, or `None` if the volume certainly has none.
+pub(super) fn unless_absent<T>(opened: Result<T, AreaError>) -> Result<Option<T>, MountError> {
+    match opened.map_err(mount_error) {
+        Err(MountError::Area(_)) => Ok(None),
+        opened => opened.map(Some),
+    }
 }

@@ -49,7 +49,7 @@ struct Node {
 impl Node {
     async fn new(device: &Arc<dyn BlockDevice>, name: &str) -> Self {
         let identity = Identity { name: Some(name.to_owned()), ..Identity::default() };
-        let cluster_node = ClusterNode::join(Arc::clone(device), &identity).await.unwrap();
+        let cluster_node = ClusterNode::join(Arc::clone(device), &identity, None).await.unwrap();
         let mounted =
             Fs::mount_with(cluster_node.device(), MountOptions::default(), Arc::new(FixedClock), cluster_node.locks());
         let fs = mounted.await.unwrap();

@@ -12,6 +12,7 @@ pub mod disk_gone;
 pub mod fence;
 #[cfg(test)]
 mod glimpse_test;
+mod identity;
 pub mod in_flight;
 mod joining;
 pub mod layers;
@@ -32,7 +33,7 @@ use std::path::{Path, PathBuf};
 
 pub(crate) use area_location::area_of;
 pub use area_location::find_area;
-pub use joining::Identity;
+pub use identity::Identity;
 pub use non_member::{refuse_if_used, watch_for_other_nodes};
 
 /// The directories that can hold the runtime files of daemons: `/run/lunfs`, then that of a user without access to it.

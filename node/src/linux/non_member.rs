@@ -11,8 +11,8 @@ use cluster::id::Tick;
 use cluster::times::Lease;
 use tokio::sync::watch;
 
+use super::area_location::unless_absent;
 use super::area_of;
-use super::joining::as_unknown_area;
 use crate::error::MountError;
 use crate::runtime::{Gate, SingleNodeLocks, member};
 
@@ -27,10 +27,7 @@ const UNREADABLE_MAX: Duration = Duration::from_secs(60);
 pub async fn refuse_if_used(device: Arc<dyn BlockDevice>) -> Result<(), MountError> {
     // Without a cluster area no node can share the volume, and another host's single-node mount cannot be detected. An
     // area that is unreadable, or of an unknown version, is an error.
-    let area = match area_of(&device).await {
-        Ok(area) => area,
-        Err(error) => return as_unknown_area(error).map_or_else(|_| Ok(()), Err),
-    };
+    let Some(area) = unless_absent(area_of(&device).await)? else { return Ok(()) };
     let read_heartbeats = async || area.active_heartbeats().await.map_err(|error| MountError::Area(error.into()));
     let before = read_heartbeats().await?;
     // A mount may have chosen a longer lease than the volume was made with.

@@ -154,7 +154,7 @@ mod tests {
     async fn a_lost_commit_is_detected_and_data_that_resembles_one_is_ignored() {
         let disk = volume().await;
         let area = crate::linux::find_area(&disk).await.unwrap();
-        let node = ClusterNode::join(Arc::clone(&disk), &Identity::default()).await.unwrap();
+        let node = ClusterNode::join(Arc::clone(&disk), &Identity::default(), None).await.unwrap();
         let fs = Fs::mount_with(node.device(), MountOptions::default(), node.core.clock.env(), node.locks());
         let fs = fs.await.unwrap();
         let last = || node.core.durable.last.lock().unwrap();

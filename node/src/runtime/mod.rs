@@ -70,8 +70,8 @@ const LEAVE_MAX: Duration = Duration::from_secs(30);
 /// The options with which a node joins.
 #[derive(Default)]
 pub struct Terms {
-    /// The frontend: present for a mount, absent for a command.
-    pub host: Option<Arc<dyn Frontend>>,
+    /// Present for a mount, absent for a command.
+    pub frontend: Option<Arc<dyn Frontend>>,
     /// The journals of failed nodes are left to the caller.
     pub skips_replay: bool,
     /// The nodes that the operator confirms to be powered off, by name or by slot and generation.
@@ -136,7 +136,7 @@ impl ClusterNode {
     pub fn start(device: Arc<dyn BlockDevice>, settings: Settings, platform: Platform, terms: Terms) -> Self {
         let clock = Arc::clone(&platform.clock);
         let gate = Arc::new(Gate::new(Arc::clone(&clock)));
-        let frontend = terms.host.unwrap_or_else(|| Arc::new(NoFrontend));
+        let frontend = terms.frontend.unwrap_or_else(|| Arc::new(NoFrontend));
         let durable = Arc::new(durable::DurableTracker::new(Arc::clone(&frontend)));
         // A new daemon and a mount at boot proceed even if the volume is frozen: programs wait for the former, and no
         // operator would repeat the latter.

@@ -140,7 +140,7 @@ pub(super) async fn join(process: &Arc<Process>, host: Arc<dyn Frontend>) -> Res
         fencer: Arc::new(Methods(Arc::clone(process))),
         seed: process.sim.between(0, u64::MAX - 1),
     };
-    let node = ClusterNode::start(path(true), settings, platform, Terms { host: Some(host), ..Terms::default() });
+    let node = ClusterNode::start(path(true), settings, platform, Terms { frontend: Some(host), ..Terms::default() });
     node.admitted(std::future::pending()).await.map_err(|error| format!("{error:?}"))?;
     node.set_times(Lease::MIN, DeadAfter::from_ms(process.sim.plan.dead_after_ms).unwrap());
     Ok(node)

@@ -124,10 +124,7 @@ impl<'a> CopyCheck<'a> {
             }
             return Ok(None);
         }
-        let area = match find_area(device).await {
-            Ok(area) => area,
-            Err(error) => return super::joining::as_unknown_area(error).map_or(Ok(None), Err),
-        };
+        let Some(area) = super::area_location::unless_absent(find_area(device).await)? else { return Ok(None) };
         let unreadable = |error: DeviceError| MountError::UnknownArea(error.into());
         if let Some(durable) = durable
             && !durable.is_on(&**device, &area).await.map_err(unreadable)?
