@@ -15,15 +15,13 @@ use cluster::area::descriptor::{Fences, Protocols};
 use cluster::area::heartbeat::{Heartbeat, State};
 use cluster::engine::io::{Config, FenceMethodKind, Input, IoFailed, MembershipLossReason, Output};
 use cluster::id::{Generation, NodeId, Nonce, SlotNo, Span};
-use cluster::times::Lease;
+use cluster::times::{DISK_STALL, Lease};
 
 use crate::script;
 use crate::script::{LAYOUT, Script, WriteKind, WriteOutcome, cluster, config, member, recoverer_of, recovers, seal};
 
-/// The one of two nodes that is evicted in a partition, which is the one with the higher slot.
-fn loser(script: &Script) -> usize {
-    usize::from(member(script, 1).slot > member(script, 0).slot)
-}
+/// The one of two nodes that is evicted in a partition, because its machine has the higher identity.
+const LOSER: usize = 1;
 
 fn is_victim(script: &Script, observer: usize, node: NodeId) -> bool {
     script.nodes[observer].engine.epoch().victims.iter().any(|victim| victim.node == node)
@@ -82,7 +80,7 @@ fn bootstrapping_node_that_lost_its_slot_retries_with_a_new_nonce() {
 #[test]
 fn a_register_write_that_fails_after_the_eviction_leaves_the_slot_in_doubt() {
     let mut script = cluster(2, Fences::default());
-    let node = loser(&script);
+    let node = LOSER;
     let old = member(&script, node);
     hang_registers_after(&mut script, node, 0);
     script.handle(node, Input::SetLease(Lease::from_ms(3000).unwrap()));
@@ -482,8 +480,9 @@ fn victim_is_fenced_although_a_late_heartbeat_overwrote_its_slot() {
 
 /// The four seconds are simulated time.
 #[test]
-fn recovery_with_reservations_begins_within_four_seconds_of_a_power_cut() {
+fn recovery_with_reservations_begins_within_four_seconds_of_a_power_cut_if_dead_after_is_the_lease() {
     let mut script = cluster(3, Fences::RESERVATION);
+    script.handle(0, Input::SetDeadAfter(Lease::DEFAULT.into()));
     let old = member(&script, 1);
     script.run(3000);
     let since = script.now;
@@ -545,6 +544,8 @@ fn joining_node_powers_off_a_member_whose_disk_hangs() {
     script.set_write_policy(0, |_, _| WriteOutcome::Hangs);
     script.nodes[0].reads_hang = true;
     let new = script.add(config(1, Fences::AGENT));
+    script.run(DISK_STALL.as_ms() - 5000);
+    assert!(!fences(&script, new));
     script.run_until("it is fenced", |script| fences(script, new));
 }
 

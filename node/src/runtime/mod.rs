@@ -49,7 +49,6 @@ use fs_core::glock::service::LockService;
 use futures_util::future::BoxFuture;
 use tokio::sync::watch;
 
-use crate::engine::io::Input;
 pub use admission::JoinError;
 pub use durable::Durable;
 pub use frontend::Frontend;

@@ -64,12 +64,12 @@ impl Engine {
                 Some(_) => {}
             }
         }
-        let refused = self.joining_peers().into_iter().filter(|peer| self.is_joined && self.is_unsupported(*peer));
-        let refused: BTreeSet<Nonce> = refused.collect();
-        let logged = std::mem::replace(&mut self.applicants.logged, refused.clone());
-        for peer in refused.difference(&logged) {
-            let (peer, oldest) = (self.name_and_version(*peer), LunfsVersion::OLDEST_SUPPORTED);
-            self.log_event(&format!("refused to admit {peer}; upgrade it to {oldest} or later"));
+        self.applicants.logged.retain(|peer| self.view.version(*peer).is_some());
+        for peer in self.joining_peers() {
+            if self.is_joined && self.is_unsupported(peer) && self.applicants.logged.insert(peer) {
+                let (peer, oldest) = (self.name_and_version(peer), LunfsVersion::OLDEST_SUPPORTED);
+                self.log_event(&format!("refused to admit {peer}; upgrade it to {oldest} or later"));
+            }
         }
     }
 

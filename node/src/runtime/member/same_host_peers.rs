@@ -10,7 +10,6 @@ use cluster::id::NodeId;
 use futures_util::future::AbortHandle;
 
 use super::Member;
-use crate::engine::io::Input;
 
 /// The members and victims on this machine, each with the task that waits for its exit.
 #[derive(Debug, Default)]

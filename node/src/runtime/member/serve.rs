@@ -11,7 +11,7 @@ use futures_util::future::join_all;
 use parking_lot::Mutex;
 
 use super::{Member, State};
-use crate::engine::io::{Input, Output};
+use crate::engine::io::Output;
 use crate::fence::Target;
 use crate::runtime::platform::Duty;
 
