@@ -84,15 +84,6 @@ struct ServiceNode {
     fs: Arc<Fs>,
 }
 
-impl ServiceNode {
-    /// The names of the nodes whose version starts with one of `releases`.
-    fn members_of(&self, releases: &[&str]) -> Vec<String> {
-        let present = self.member.inspect(|node| node.membership().present()).into_iter();
-        let matches = |version: String| releases.iter().any(|release| version.starts_with(release));
-        present.filter(|it| it.version.is_some_and(|it| matches(it.to_string()))).map(|it| it.name).collect()
-    }
-}
-
 /// An unmount must not wait for a lock that a failed node holds.
 impl Interrupt for ServiceNode {
     fn came(&self) -> Pin<Box<dyn Future<Output = ()> + Send + '_>> {
@@ -134,23 +125,6 @@ impl Node for ServiceNode {
         let own = describe(own.first()?);
         let peers = peers.into_iter().map(describe).collect();
         Some(View { epoch: epoch.number, own, peers, has_lease, is_stalled })
-    }
-
-    fn members_of_0_2(&self) -> Vec<String> {
-        self.members_of(&["0.2."])
-    }
-
-    fn members_before_0_4(&self) -> Vec<String> {
-        self.members_of(&["0.1.", "0.2.", "0.3."])
-    }
-
-    fn members_before_0_5(&self) -> Vec<String> {
-        // The earliest releases announce no version.
-        [self.members_of(&["0.1.", "0.2.", "0.3.", "0.4."]), self.older_members()].concat()
-    }
-
-    fn older_members(&self) -> Vec<String> {
-        self.member.inspect(|node| node.membership().older_members())
     }
 
     fn record(&self, event: &service::event::Event) {
