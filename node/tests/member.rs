@@ -13,7 +13,7 @@ use bytes::Bytes;
 use cluster::area::{Area, AreaError, Flaw, Seal};
 use cluster::engine::io as membership;
 use cluster::times::Lease;
-use node::engine::io::{Input, Output};
+use node::engine::io::Output;
 use node::runtime::member::{Client, Member, Settings};
 use parking_lot::Mutex;
 use tokio::runtime::Builder;

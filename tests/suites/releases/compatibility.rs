@@ -381,7 +381,7 @@ fn program_of(node: &Detached) -> PathBuf {
 }
 
 /// A volume that the unsupported release has formatted, and the programs of that release and the previous one.
-fn beside_unsupported_release(name: &str) -> (Watchdog, Scratch, Volume, [PathBuf; 2]) {
+fn beside_unsupported_release(name: &'static str) -> (Watchdog, Scratch, Volume, [PathBuf; 2]) {
     needs();
     let programs = [UNSUPPORTED, NEWEST].map(|(commit, _)| released::program(commit));
     let scratch = Scratch::new(name);

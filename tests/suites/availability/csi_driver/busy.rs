@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use lunfs_tests::mapping::Mapping;
 use rustix::fs::{CWD, FallocateFlags, RenameFlags, XattrFlags};
 
-use super::copies::{snapshot, volume};
+use super::copies::snapshot;
 use super::*;
 
 const MAPPED_BYTES: usize = 64 << 10;
