@@ -48,7 +48,7 @@ pub fn steps(
     if held.map(|(_, held)| held) == mode {
         return Vec::new();
     }
-    let unlock = held.map(|(lock, _)| Input::Unlock { lock, value: None });
+    let unlock = held.map(|(lock, _)| Input::Unlock { lock, value: None, payload: None });
     let flags = RequestFlags { try_only: nonblocking, alternate: None };
     let request = mode.map(|mode| Input::Request { lock: new_id, name, mode, flags });
     unlock.into_iter().chain(request).collect()

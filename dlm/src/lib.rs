@@ -10,6 +10,7 @@ mod mode;
 pub mod mutants;
 mod name;
 pub mod placement;
+mod previous_release;
 pub mod ranges;
 mod table;
 mod value;

@@ -27,7 +27,7 @@ fn late_refusal_does_not_restore_former_master() {
     net.request(0, 1, name, Mode::Exclusive, true);
     net.run(Some((1, 0)));
     // The resource becomes unused. Then node 2 becomes the master, and grants node 0 another lock.
-    net.input(1, Input::Unlock { lock: LockId(1), value: None });
+    net.input(1, Input::Unlock { lock: LockId(1), value: None, payload: None });
     net.request(2, 1, name, Mode::ConcurrentRead, false);
     net.run(Some((1, 0)));
     net.request(0, 2, name, Mode::Null, true);
@@ -36,8 +36,8 @@ fn late_refusal_does_not_restore_former_master() {
     let refused = Output::Refused { lock: LockId(1), reason: Refusal::WouldWait, held: None };
     assert_eq!(net.run(None), [(0, refused)]);
     // The unlock must go to node 2, not to the former master.
-    net.input(0, Input::Unlock { lock: LockId(2), value: None });
-    net.input(2, Input::Unlock { lock: LockId(1), value: None });
+    net.input(0, Input::Unlock { lock: LockId(2), value: None, payload: None });
+    net.input(2, Input::Unlock { lock: LockId(1), value: None, payload: None });
     net.run(None);
     let counts = net.spaces.iter().map(Lockspace::counts).collect::<Vec<_>>();
     assert!(counts.iter().all(|counts| counts.resources == 0 && counts.locks == 0), "{counts:?}");
@@ -86,12 +86,12 @@ fn request_cancelled_while_master_leaves_may_be_granted() {
     net.request(2, 1, name, Mode::ProtectedWrite, false);
     net.run(None);
     let (flags, value) = (RequestFlags::default(), Some(b"new".to_vec()));
-    net.input(2, Input::Convert { lock: LockId(1), mode: Mode::Null, flags, value });
+    net.input(2, Input::Convert { lock: LockId(1), mode: Mode::Null, flags, value, payload: None });
     net.run(None);
     // Node 1 is granted EX, but becomes the master itself before the grant arrives.
     net.request(1, 1, name, Mode::Exclusive, false);
     net.run(Some((0, 1)));
-    net.input(0, Input::Unlock { lock: LockId(1), value: None });
+    net.input(0, Input::Unlock { lock: LockId(1), value: None, payload: None });
     let (leaving, left) = (vec![members[0]], vec![]);
     let record = EpochRecord { epoch: Epoch(2), members: members.to_vec(), leaving, left, ..EpochRecord::default() };
     for node in 0..3 {
@@ -106,8 +106,8 @@ fn request_cancelled_while_master_leaves_may_be_granted() {
     );
     assert!(net.spaces[0].may_leave());
     // The next holder receives the LVB.
-    net.input(1, Input::Unlock { lock: LockId(1), value: None });
-    net.input(2, Input::Convert { lock: LockId(1), mode: Mode::Exclusive, flags, value: None });
+    net.input(1, Input::Unlock { lock: LockId(1), value: None, payload: None });
+    net.input(2, Input::Convert { lock: LockId(1), mode: Mode::Exclusive, flags, value: None, payload: None });
     let outputs = net.run(None);
     let [(2, Output::Granted { value: Some(value), .. })] = &outputs[..] else { panic!("{outputs:?}") };
     assert!(value.valid && value.bytes[..] == *b"new", "{value:?}");
@@ -139,7 +139,7 @@ fn late_reply_to_a_cancelled_range_request_does_not_reach_another_resource() {
     net.input(1, Input::Range(RangeInput::Cancel { range_id }));
     net.run(Some((0, 1)));
     // Node 0 leaves, and node 2's report makes node 1 rebuild the resource. Both unlock it; node 1 requests another.
-    net.input(0, Input::Unlock { lock: LockId(1), value: None });
+    net.input(0, Input::Unlock { lock: LockId(1), value: None, payload: None });
     let leaving = vec![members[0]];
     let record = EpochRecord { epoch: Epoch(2), members: members.to_vec(), leaving, ..EpochRecord::default() };
     for node in 0..3 {
@@ -147,7 +147,7 @@ fn late_reply_to_a_cancelled_range_request_does_not_reach_another_resource() {
     }
     net.run(Some((0, 1)));
     for node in [1, 2] {
-        net.input(node, Input::Unlock { lock: LockId(1), value: None });
+        net.input(node, Input::Unlock { lock: LockId(1), value: None, payload: None });
     }
     net.run(Some((0, 1)));
     assert_eq!(net.spaces[1].counts().resources, 0);
@@ -212,7 +212,7 @@ fn leaving_master_tolerates_duplicate_conversion() {
     net.run(None);
     // All members are leaving, so node 0 goes last: it is both the old master and the next one.
     let flags = RequestFlags::default();
-    net.input(1, Input::Convert { lock: LockId(1), mode: Mode::Exclusive, flags, value: None });
+    net.input(1, Input::Convert { lock: LockId(1), mode: Mode::Exclusive, flags, value: None, payload: None });
     net.input(0, epoch(2));
     net.input(1, epoch(2));
     net.run(Some((1, 0)));
@@ -232,23 +232,26 @@ fn resource_migrates_to_its_sole_user() {
     net.run(None);
     net.request(1, 1, name, Mode::Null, false);
     net.run(None);
-    net.input(0, Input::Unlock { lock: LockId(1), value: None });
+    net.input(0, Input::Unlock { lock: LockId(1), value: None, payload: None });
     net.run(None);
     for round in 0..4_u8 {
-        net.input(1, Input::Convert { lock: LockId(1), mode: Mode::Exclusive, flags, value: None });
+        net.input(1, Input::Convert { lock: LockId(1), mode: Mode::Exclusive, flags, value: None, payload: None });
         net.run(None);
-        net.input(1, Input::Convert { lock: LockId(1), mode: Mode::Null, flags, value: Some(vec![round]) });
+        net.input(
+            1,
+            Input::Convert { lock: LockId(1), mode: Mode::Null, flags, value: Some(vec![round]), payload: None },
+        );
         net.run(None);
     }
     // From here on, node 1 is granted without a message.
-    net.input(1, Input::Convert { lock: LockId(1), mode: Mode::Exclusive, flags, value: None });
+    net.input(1, Input::Convert { lock: LockId(1), mode: Mode::Exclusive, flags, value: None, payload: None });
     let outputs = std::mem::take(&mut net.outputs);
     assert!(matches!(&outputs[..], [(1, Output::Granted { mode: Mode::Exclusive, .. })]), "{outputs:?}");
     assert_eq!(net.spaces[0].counts().resources, 0);
     // Another node finds the new master.
     net.request(2, 1, name, Mode::ProtectedRead, false);
     assert_eq!(net.run(None), [(1, Output::Blocking { lock: LockId(1), wanted: Mode::ProtectedRead })]);
-    net.input(1, Input::Unlock { lock: LockId(1), value: Some(vec![9]) });
+    net.input(1, Input::Unlock { lock: LockId(1), value: Some(vec![9]), payload: None });
     let outputs = net.run(None);
     let [(2, Output::Granted { value: Some(value), .. })] = &outputs[..] else { panic!("{outputs:?}") };
     assert!(value.valid && value.bytes[..] == [9], "{value:?}");
@@ -265,7 +268,7 @@ fn range_requests_survive_migration() {
     net.run(None);
     net.request(1, 1, name, Mode::Null, false);
     net.run(None);
-    net.input(0, Input::Unlock { lock: LockId(1), value: None });
+    net.input(0, Input::Unlock { lock: LockId(1), value: None, payload: None });
     net.run(None);
     let request = |net: &mut Net, id, owner, (first, last), exclusive| {
         let range = ByteRange::new(first, last).unwrap();
@@ -315,12 +318,12 @@ fn prepare_migration(net: &mut Net, name: ResourceName, locks: u64) {
         net.request(1, lock, name, Mode::Null, false);
     }
     net.run(None);
-    net.input(0, Input::Unlock { lock: LockId(1), value: None });
+    net.input(0, Input::Unlock { lock: LockId(1), value: None, payload: None });
     net.run(None);
     for _ in 0..3 {
-        net.input(1, Input::Convert { lock: LockId(1), mode: Mode::Exclusive, flags, value: None });
+        net.input(1, Input::Convert { lock: LockId(1), mode: Mode::Exclusive, flags, value: None, payload: None });
         net.run(None);
-        net.input(1, Input::Convert { lock: LockId(1), mode: Mode::Null, flags, value: None });
+        net.input(1, Input::Convert { lock: LockId(1), mode: Mode::Null, flags, value: None, payload: None });
         net.run(None);
     }
 }
@@ -331,9 +334,9 @@ fn node_with_pending_request_declines_migration() {
     let name = ResourceName { class: Class(1), number: 1, generation: 1 };
     prepare_migration(&mut net, name, 2);
     let flags = RequestFlags::default();
-    net.input(1, Input::Convert { lock: LockId(1), mode: Mode::ConcurrentRead, flags, value: None });
+    net.input(1, Input::Convert { lock: LockId(1), mode: Mode::ConcurrentRead, flags, value: None, payload: None });
     net.run(Some((0, 1)));
-    net.input(1, Input::Convert { lock: LockId(2), mode: Mode::ConcurrentRead, flags, value: None });
+    net.input(1, Input::Convert { lock: LockId(2), mode: Mode::ConcurrentRead, flags, value: None, payload: None });
     let granted = |lock| (1, Output::Granted { lock: LockId(lock), mode: Mode::ConcurrentRead, value: None });
     assert_eq!(net.run(None), [granted(1), granted(2)]);
 }
@@ -345,10 +348,10 @@ fn resource_offered_to_victim_is_blocked_until_recovery() {
     prepare_migration(&mut net, name, 1);
     // Node 1 becomes the master and takes EX, but node 0 learns of neither.
     let flags = RequestFlags::default();
-    net.input(1, Input::Convert { lock: LockId(1), mode: Mode::ConcurrentRead, flags, value: None });
+    net.input(1, Input::Convert { lock: LockId(1), mode: Mode::ConcurrentRead, flags, value: None, payload: None });
     net.deliver_one(1, 0);
     net.run(Some((1, 0)));
-    net.input(1, Input::Convert { lock: LockId(1), mode: Mode::Exclusive, flags, value: None });
+    net.input(1, Input::Convert { lock: LockId(1), mode: Mode::Exclusive, flags, value: None, payload: None });
     assert!(matches!(net.outputs.pop(), Some((1, Output::Granted { mode: Mode::Exclusive, .. }))));
     net.request(0, 2, name, Mode::ProtectedRead, false);
     net.streams.clear();
@@ -429,7 +432,7 @@ fn scan_that_only_the_master_knows_still_blocks() {
     let directory_node = |name: &ResourceName, of: &[NodeId]| directory_node_of(bucket_of(*name), of.iter().copied());
     for (former, is_before_epoch, requester) in [(0, false, 0), (0, false, 1), (0, true, 0), (2, true, 0)] {
         let mut net = Net::of(|id| {
-            let mut space = Lockspace::new(id).with_extensions();
+            let mut space = Lockspace::new(id);
             space.keep_backup_records(true);
             space
         });
@@ -443,7 +446,7 @@ fn scan_that_only_the_master_knows_still_blocks() {
             net.request(node, 1, name, mode, false);
             net.run(None);
         }
-        net.input(1, Input::Unlock { lock: LockId(1), value: None });
+        net.input(1, Input::Unlock { lock: LockId(1), value: None, payload: None });
         let scan = Input::Scanned { victim, subjects: Subjects::Some([name.subject()].into()) };
         let record =
             EpochRecord { epoch: Epoch(2), members: members.to_vec(), victims: vec![victim], ..EpochRecord::default() };
@@ -457,7 +460,7 @@ fn scan_that_only_the_master_knows_still_blocks() {
         assert_eq!(net.run(None), [], "granted before the replay: {former} {is_before_epoch} {requester}");
         (0..2).for_each(|node| net.input(node, Input::Recovered { victim }));
         assert!(matches!(net.run(None)[..], [(_, Output::Granted { lock: LockId(2), .. })]));
-        net.input(requester, Input::Unlock { lock: LockId(2), value: None });
+        net.input(requester, Input::Unlock { lock: LockId(2), value: None, payload: None });
         net.run(None);
         assert!(net.spaces[..2].iter().all(|space| space.counts().resources == 0));
     }
@@ -509,17 +512,15 @@ fn reader_yields_until_the_writer_cancels() {
 }
 
 /// Node 0 unlocks with a payload, while nodes 1 and 2 wait in this order. Returns which of them receives the payload.
-fn payload_receivers(master: usize, without_support: Option<u16>, held: Mode, is_late: bool) -> [bool; 2] {
-    let has_support = |id: NodeId| Some(id.slot) != without_support;
-    let mut net = Net::of(|id| if has_support(id) { Lockspace::new(id).with_payloads() } else { Lockspace::new(id) });
-    assert_eq!(net.spaces[0].all_take_payloads(), without_support.is_none());
+fn payload_receivers(master: usize, held: Mode, is_late: bool) -> [bool; 2] {
+    let mut net = Net::new();
     let (name, lock) = (ResourceName { class: Class(2), number: 7, generation: 0 }, LockId(2));
     let request = |net: &mut Net, node, lock, mode| {
         net.request(node, lock, name, mode, false);
         net.run(None);
     };
     let release = |net: &mut Net, node, payload| {
-        net.input_with(node, Input::Unlock { lock, value: None }, payload);
+        net.input(node, Input::Unlock { lock, value: None, payload });
         net.run(None);
     };
     request(&mut net, master, 1, Mode::Null);
@@ -541,16 +542,8 @@ fn payload_receivers(master: usize, without_support: Option<u16>, held: Mode, is
 #[test]
 fn a_payload_reaches_only_the_direct_successor_of_an_exclusive_holder() {
     for master in 0..3 {
-        assert_eq!(payload_receivers(master, None, Mode::Exclusive, false), [true, false]);
-        assert_eq!(payload_receivers(master, None, Mode::Exclusive, true), [false; 2]);
-        assert_eq!(payload_receivers(master, None, Mode::ProtectedRead, false), [false; 2]);
-    }
-}
-
-#[test]
-fn a_payload_is_not_sent_to_a_node_of_an_earlier_release() {
-    for master in 0..3 {
-        assert_eq!(payload_receivers(master, Some(1), Mode::Exclusive, false), [false; 2]);
-        assert_eq!(payload_receivers(master, Some(2), Mode::Exclusive, false), [master != 2, false]);
+        assert_eq!(payload_receivers(master, Mode::Exclusive, false), [true, false]);
+        assert_eq!(payload_receivers(master, Mode::Exclusive, true), [false; 2]);
+        assert_eq!(payload_receivers(master, Mode::ProtectedRead, false), [false; 2]);
     }
 }

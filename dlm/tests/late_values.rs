@@ -16,7 +16,7 @@ fn valid_value(net: &mut Net, node: usize, lock: u64, name: ResourceName) -> Opt
 /// Converts a lock down and sets its LVB.
 fn set_value(net: &mut Net, node: usize, lock: u64, mode: Mode, value: &[u8]) {
     let (flags, value) = (RequestFlags::default(), Some(value.to_vec()));
-    net.input(node, Input::Convert { lock: LockId(lock), mode, flags, value });
+    net.input(node, Input::Convert { lock: LockId(lock), mode, flags, value, payload: None });
 }
 
 /// Sets up a resource that node 0 masters and whose directory node is node 1. Node 1 holds NL, and the LVB is `old`.
@@ -31,7 +31,7 @@ fn prepare_value(net: &mut Net) -> ResourceName {
         net.run(None);
     }
     set_value(net, 1, 1, Mode::Null, b"old");
-    net.input(0, Input::Unlock { lock: LockId(1), value: None });
+    net.input(0, Input::Unlock { lock: LockId(1), value: None, payload: None });
     net.run(None);
     name
 }
@@ -47,7 +47,7 @@ fn duplicate_request_granted_by_leaving_master_keeps_the_value() {
     let record = EpochRecord { epoch: Epoch(2), members, ..EpochRecord::default() };
     (0..3).for_each(|node| net.input(node, Input::Epoch(record.clone())));
     assert!(matches!(net.run(Some((1, 0)))[..], [(2, Output::Granted { .. })]));
-    net.input(2, Input::Unlock { lock: LockId(1), value: None });
+    net.input(2, Input::Unlock { lock: LockId(1), value: None, payload: None });
     net.run(Some((1, 0)));
     // Node 0 grants the duplicate, and leaves before node 2 can reply that it has no such lock.
     net.run(Some((0, 2)));
@@ -94,7 +94,7 @@ fn value_of_leaving_master_yields_to_the_exclusive_holder() {
         let (leaving, victim) = (vec![members[0]], members[2]);
         let mut record = EpochRecord { epoch: Epoch(2), members, leaving, ..EpochRecord::default() };
         (0..3).for_each(|node| net.input(node, Input::Epoch(record.clone())));
-        net.input(2, Input::Unlock { lock: LockId(1), value: Some(b"new".to_vec()) });
+        net.input(2, Input::Unlock { lock: LockId(1), value: Some(b"new".to_vec()), payload: None });
         net.run(Some((2, 1)));
         if holder_fails {
             record = EpochRecord { epoch: Epoch(3), victims: vec![victim], ..record };
@@ -112,11 +112,11 @@ fn value_of_leaving_master_yields_to_the_exclusive_holder() {
 /// Node 2 holds a lock in `mode`, is evicted, and resumes. Its `Reclaim` is in flight to the master, node 0. Another
 /// victim stays unfenced. Returns the epoch, whose first victim is the predecessor.
 fn prepare_reclaim(mode: Mode) -> (Net, ResourceName, EpochRecord) {
-    let mut net = Net::of(|id| Lockspace::new(id).with_extensions());
+    let mut net = Net::new();
     let name = prepare_value(&mut net);
     net.request(2, 1, name, mode, false);
     net.run(None);
-    let successor = Lockspace::new(NodeId { slot: 2, generation: 2 }).with_extensions();
+    let successor = Lockspace::new(NodeId { slot: 2, generation: 2 });
     let mut predecessor = std::mem::replace(&mut net.spaces[2], successor);
     let victims = vec![predecessor.me(), NodeId { slot: 3, generation: 1 }];
     predecessor.suspend();
@@ -136,7 +136,7 @@ fn prepare_reclaim(mode: Mode) -> (Net, ResourceName, EpochRecord) {
 fn reclaim_restores_the_value_of_an_exclusive_holder() {
     let (mut net, name, record) = prepare_reclaim(Mode::Exclusive);
     net.run(None);
-    net.input(2, Input::Unlock { lock: LockId(1), value: None });
+    net.input(2, Input::Unlock { lock: LockId(1), value: None, payload: None });
     (0..3).for_each(|node| net.input(node, Input::Recovered { victim: record.victims[0] }));
     net.run(None);
     assert_eq!(valid_value(&mut net, 0, 2, name).as_deref(), Some(&b"old"[..]));

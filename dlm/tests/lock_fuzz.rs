@@ -9,19 +9,19 @@
 use std::collections::VecDeque;
 use std::panic::AssertUnwindSafe;
 
-use dlm::wire::{AnyMessage, FRAME_BYTES_MAX, Frames, VERSION, decode_any};
+use dlm::wire::{FRAME_BYTES_MAX, Frames, Message, VERSION, decode};
 use dlm::{
     ByteRange, Class, Epoch, EpochRecord, Input, LockId, Lockspace, Mode, NodeId, Output, RangeFlags, RangeId,
     RangeInput, RequestFlags, ResourceName,
 };
 use test_kit::{Rng, heap};
 
-use crate::simulation::random_messages::{EXTENSION_KINDS, KINDS, MessageGenerator};
+use crate::simulation::random_messages::{KINDS, MessageGenerator};
 
-fn frame_of(messages: &[AnyMessage]) -> Vec<u8> {
+fn frame_of(messages: &[Message]) -> Vec<u8> {
     let mut frames = Frames::default();
     for message in messages {
-        frames.push_any(message);
+        frames.push(message);
     }
     frames.pop().unwrap_or_else(|| vec![VERSION, 0, 0, 0])
 }
@@ -48,14 +48,10 @@ fn input(rng: &mut Rng) -> Vec<u8> {
         return bytes;
     }
     let generator = MessageGenerator { names: &[], nodes: &[], lock_first: 0 };
-    let messages: Vec<AnyMessage> = (0..=rng.below(6))
+    let messages: Vec<Message> = (0..=rng.below(6))
         .map(|_| {
-            let kind = u8::try_from(rng.below(u64::from(KINDS + EXTENSION_KINDS))).unwrap();
-            if kind < KINDS {
-                AnyMessage::Base(generator.message(rng, kind))
-            } else {
-                AnyMessage::Extension(generator.extension(rng, kind - KINDS))
-            }
+            let kind = u8::try_from(rng.below(u64::from(KINDS))).unwrap();
+            generator.message(rng, kind)
         })
         .collect();
     let mut frame = frame_of(&messages);
@@ -87,11 +83,11 @@ fn any_input_is_decoded_or_rejected() {
     for seed in first..first + inputs {
         let frame = input(&mut Rng::new(seed));
         let peak = heap::watch_peak();
-        let result = std::panic::catch_unwind(AssertUnwindSafe(|| decode_any(&frame)));
+        let result = std::panic::catch_unwind(AssertUnwindSafe(|| decode(&frame)));
         let needed = peak();
         let repeat = format!("repeat: LUNFS_LOCK_SEED={seed} LUNFS_LOCK_FRAMES=1 tests/run lock_fuzz");
         // Each byte may decode to a whole message, and an LVB needs some bytes beyond its encoded ones.
-        let most = frame.len() * (size_of::<AnyMessage>() + 16) + 1024;
+        let most = frame.len() * (size_of::<Message>() + 16) + 1024;
         assert!(needed <= most.cast_signed(), "{} bytes need {needed} bytes of memory\n{repeat}", frame.len());
         match result {
             Ok(Ok(messages)) => {
@@ -109,7 +105,7 @@ fn any_input_is_decoded_or_rejected() {
     assert_eq!(heap::used(), before, "something is kept");
     if inputs >= 10_000 {
         let seen = kinds.iter().filter(|count| **count > 0).count();
-        assert_eq!(seen, usize::from(KINDS + EXTENSION_KINDS), "some kinds of messages were never read: {kinds:?}");
+        assert_eq!(seen, usize::from(KINDS), "some kinds of messages were never read: {kinds:?}");
         assert!(read > inputs / 10 && read < inputs / 10 * 9, "{read} of {inputs} were read");
     }
     println!("{inputs} inputs, {read} read");
@@ -124,8 +120,8 @@ fn user_input(rng: &mut Rng, name: ResourceName, highest: &mut u64) -> Input {
             *highest += 1;
             Input::Request { lock: LockId(*highest), name, mode, flags }
         }
-        3 => Input::Convert { lock, mode, flags, value: None },
-        4 => Input::Unlock { lock, value: None },
+        3 => Input::Convert { lock, mode, flags, value: None, payload: None },
+        4 => Input::Unlock { lock, value: None, payload: None },
         5 => Input::Cancel { lock },
         6 => Input::Range(RangeInput::Cancel { range_id: RangeId(lock.0) }),
         _ => {
@@ -141,7 +137,7 @@ fn run_with_arbitrary_messages(rng: &mut Rng) {
     let nodes = [0, 1, 2].map(|slot| NodeId { slot, generation: 1 });
     let names = [1, 2].map(|number| ResourceName { class: Class(2), number, generation: 0 });
     let generator = MessageGenerator { names: &names, nodes: &nodes, lock_first: 1 };
-    let mut spaces = nodes.map(|node| Lockspace::new(node).with_extensions().moving_after(1));
+    let mut spaces = nodes.map(|node| Lockspace::new(node).moving_after(1));
     let mut streams: [[VecDeque<Vec<u8>>; 3]; 3] = Default::default();
     let mut record = EpochRecord { epoch: Epoch(1), members: nodes.to_vec(), ..EpochRecord::default() };
     let mut highest = [0; 3];
@@ -164,11 +160,8 @@ fn run_with_arbitrary_messages(rng: &mut Rng) {
             }
             50..65 => {
                 // Kind 0, a marker, would usually end the stream.
-                let kind = rng.between(1, u64::from(KINDS + EXTENSION_KINDS) - 1) as u8;
-                let message = match kind.checked_sub(KINDS) {
-                    Some(kind) => AnyMessage::Extension(generator.extension(rng, kind)),
-                    None => AnyMessage::Base(generator.message(rng, kind)),
-                };
+                let kind = rng.between(1, u64::from(KINDS) - 1) as u8;
+                let message = generator.message(rng, kind);
                 Input::Frame { from: nodes[from], bytes: frame_of(&[message]) }
             }
             _ => {

@@ -103,25 +103,25 @@ fn message() -> impl Strategy<Value = Message> {
     let op = any::<u32>;
     prop_oneof![
         any::<u64>().prop_map(|epoch| Message::Marker { epoch: Epoch(epoch) }),
-        (name(), request()).prop_map(|(name, request)| Message::Request { name, range_id: request }),
+        (name(), request()).prop_map(|(name, request)| Message::Request { name, request }),
         (node(), op(), name(), request()).prop_map(|(requester, term, name, request)| Message::Forward {
             requester,
             term,
             name,
-            range_id: request
+            request
         }),
         (node(), op(), name(), request()).prop_map(|(requester, term, name, request)| Message::Bounce {
             requester,
             term,
             name,
-            range_id: request
+            request
         }),
         (lock(), op(), name()).prop_map(|(lock, term, name)| Message::BeMaster { lock, term, name }),
         (lock(), op(), mode(), value()).prop_map(|(lock, op, mode, value)| Message::Granted { lock, op, mode, value }),
         (lock(), op()).prop_map(|(lock, op)| Message::Queued { lock, op }),
         (lock(), op()).prop_map(|(lock, op)| Message::Refused { lock, op, reason: Refusal::Deadlock }),
         (lock(), mode()).prop_map(|(lock, mode)| Message::Blocking { lock, mode }),
-        request().prop_map(|request| Message::Convert { range_id: request }),
+        request().prop_map(|request| Message::Convert { request }),
         (lock(), op(), mode(), value()).prop_map(|(lock, op, mode, value)| Message::Down { lock, op, mode, value }),
         (lock(), value()).prop_map(|(lock, value)| Message::Unlock { lock, value }),
         (lock(), op()).prop_map(|(lock, op)| Message::Cancel { lock, op }),
@@ -265,7 +265,7 @@ fn encoding_matches_version_1() {
     let request = LockRequest { lock: LockId(7), op: 1, mode: Mode::ProtectedRead, alternate: None, try_only: true };
     let value = Some(LockValueBlock { sequence: 5, valid: true, bytes: b"ab".as_slice().into() });
     let messages = [
-        Message::Request { name, range_id: request },
+        Message::Request { name, request },
         Message::Unlock { lock: LockId(7), value },
         Message::Marker { epoch: Epoch(9) },
     ];

@@ -2,7 +2,6 @@
 
 use std::collections::VecDeque;
 
-use dlm::wire::Payload;
 use dlm::{Epoch, EpochRecord, Input, LockId, Lockspace, Mode, NodeId, Output, RequestFlags, ResourceName};
 
 /// Three nodes, and streams between them that can be held back.
@@ -31,11 +30,7 @@ impl Net {
     }
 
     pub fn input(&mut self, node: usize, input: Input) {
-        self.input_with(node, input, None);
-    }
-
-    pub fn input_with(&mut self, node: usize, input: Input, payload: Option<Payload>) {
-        self.spaces[node].handle_with_payload(input, payload).unwrap();
+        self.spaces[node].handle(input).unwrap();
         while let Some(output) = self.spaces[node].poll_output() {
             let Output::Send { to, frame } = output else {
                 self.outputs.push((node, output));

@@ -265,7 +265,7 @@ proptest! {
                 }
                 Op::NodeGone { node: slot } => {
                     let lock = open[usize::from(slot)];
-                    nodes.input(slot, Input::Unlock { lock, value: None }).unwrap();
+                    nodes.input(slot, Input::Unlock { lock, value: None, payload: None }).unwrap();
                     open[usize::from(slot)] = nodes.open(slot, file(0));
                     let (gone, stay) = model.waiting.into_iter().partition(|(_, lock)| lock.owner.node == node(slot));
                     model.waiting = stay;

@@ -124,7 +124,7 @@ impl Node {
     }
 
     fn convert(lock: LockId, mode: Mode) -> Input {
-        Input::Convert { lock, mode, flags: RequestFlags::default(), value: None }
+        Input::Convert { lock, mode, flags: RequestFlags::default(), value: None, payload: None }
     }
 }
 
@@ -157,7 +157,7 @@ async fn measure_throughput(node: &Node, number: u64, members: u64) -> Result<u6
     while started.elapsed() < Duration::from_secs(SECONDS) {
         for _ in 0..100 {
             let lock = node.acquire(((number + 1) << 32) + count, Mode::Exclusive).await?;
-            node.member.lock(Input::Unlock { lock, value: None })?;
+            node.member.lock(Input::Unlock { lock, value: None, payload: None })?;
             count += 1;
         }
         tokio::task::yield_now().await;

@@ -103,7 +103,7 @@ impl Locks {
                 if is_abandoned || !is_granted {
                     table.requests.remove(lock);
                 }
-                (is_abandoned && is_granted).then_some(Input::Unlock { lock: *lock, value: None })
+                (is_abandoned && is_granted).then_some(Input::Unlock { lock: *lock, value: None, payload: None })
             }
             Output::GlimpseCallback { requester, glimpse, lock } => {
                 let Some(request) = table.requests.get(lock) else { return false };
@@ -258,7 +258,7 @@ impl Drop for ExclusiveLock {
     fn drop(&mut self) {
         let mut table = self.locks.table.lock();
         let input = if self.is_granted() {
-            table.requests.remove(&self.lock).map(|_| Input::Unlock { lock: self.lock, value: None })
+            table.requests.remove(&self.lock).map(|_| Input::Unlock { lock: self.lock, value: None, payload: None })
         } else {
             table.requests.contains_key(&self.lock).then_some(Input::Cancel { lock: self.lock })
         };

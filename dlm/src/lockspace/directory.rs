@@ -231,7 +231,7 @@ impl Lockspace {
             }
             self.send(requester, &Message::BeMaster { lock: request.lock, term, name });
         } else {
-            self.send_slot(record.master, &Message::Forward { requester, term: record.term, name, range_id: request });
+            self.send_slot(record.master, &Message::Forward { requester, term: record.term, name, request });
         }
     }
 

@@ -8,7 +8,7 @@ use crate::mode::Mode;
 use crate::name::{Epoch, GlimpseId, LockId, NodeId, RangeId, ResourceName, Subject};
 use crate::ranges::RangeAnswer;
 use crate::value::LockValueBlock;
-use crate::wire::{FrameError, Refusal};
+use crate::wire::{FrameError, Payload, Refusal};
 
 /// An operation or event that the caller passes to a lockspace. Read this enum first.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -47,6 +47,8 @@ pub enum Input {
         flags: RequestFlags,
         /// The new LVB. Allowed only in a down-conversion from PW or EX.
         value: Option<Vec<u8>>,
+        /// Bytes for the next holders. Ignored unless the lock is held in EX.
+        payload: Option<Payload>,
     },
     /// Unlocks a held lock, which is gone when the call returns.
     Unlock {
@@ -54,6 +56,8 @@ pub enum Input {
         lock: LockId,
         /// The new LVB. Allowed only if the lock is held in PW or EX.
         value: Option<Vec<u8>>,
+        /// Bytes for the next holders. Ignored unless the lock is held in EX.
+        payload: Option<Payload>,
     },
     /// Cancels the pending request of a lock. The request still gets its reply, which may be a grant.
     Cancel {
@@ -124,8 +128,7 @@ pub struct RequestFlags {
 
 impl RequestFlags {
     /// The flags for a new lock in `mode` that is granted on arrival if no holder conflicts, even if other requests
-    /// wait. This is encoded as an alternate mode equal to the requested one, which has no effect on masters of earlier
-    /// releases.
+    /// wait. This is encoded as an alternate mode equal to the requested one.
     #[must_use]
     pub const fn overtaking(mode: Mode, try_only: bool) -> Self {
         Self { try_only, alternate: Some(mode) }

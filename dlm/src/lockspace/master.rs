@@ -29,7 +29,7 @@ impl Lockspace {
         match self.directory.assigned_node(name) {
             Some(directory_node) if directory_node == self.me => self.directory_request(requester, name, request),
             Some(directory_node) => {
-                self.send(directory_node, &Message::Bounce { requester, term: u32::MAX, name, range_id: request })
+                self.send(directory_node, &Message::Bounce { requester, term: u32::MAX, name, request })
             }
             None => (),
         }
@@ -47,7 +47,7 @@ impl Lockspace {
     ) {
         match self.table.find(name).filter(|resource| self.masters(*resource)) {
             Some(resource) => self.master_request(requester, resource, &request),
-            None => self.send(from, &Message::Bounce { requester, term, name, range_id: request }),
+            None => self.send(from, &Message::Bounce { requester, term, name, request }),
         }
     }
 
@@ -139,7 +139,7 @@ impl Lockspace {
             // An unfenced victim that rejoins takes NL locks to find the masters of its resources
             // (`recovery/reclaim.rs`). They must pass the requests that wait for the victim's locks. The master cannot
             // tell them from other NL requests.
-            let is_expedited = wanted == Mode::Null && self.has_extensions && self.victims.any_unfenced();
+            let is_expedited = wanted == Mode::Null && self.victims.any_unfenced();
             if is_expedited && !mutant!(AnchorQueued)
                 || overtakes && queue::is_compatible(&queue_entries, at, wanted)
                 || queue::is_grantable(&queue_entries, at, wanted)

@@ -129,7 +129,7 @@ impl Lockspace {
         match self.directory.assigned_node(name) {
             Some(directory_node) if directory_node == self.me => self.directory_request(requester, name, request),
             Some(directory_node) => {
-                self.send(directory_node, &Message::Bounce { requester, term: u32::MAX, name, range_id: request })
+                self.send(directory_node, &Message::Bounce { requester, term: u32::MAX, name, request })
             }
             None => (),
         }
@@ -168,8 +168,7 @@ impl Lockspace {
         for index in self.table.resource_indexes() {
             let Some(resource) = self.table.resource_mut_if_present(index) else { continue };
             let Some(user) = lost.iter().find(|node| resource.offered == Some(node.slot)) else { continue };
-            resource.has_retained_locks |=
-                self.has_extensions && self.victims.retain_lock(index, *user, Mode::Exclusive);
+            resource.has_retained_locks |= self.victims.retain_lock(index, *user, Mode::Exclusive);
             resource.awaits_fencing = self.victims.any_unfenced();
             resource.ceiling = Mode::Exclusive;
             resource.awaits_scan = self.victims.any_unscanned();

@@ -116,13 +116,10 @@ pub struct Lockspace {
     /// The highest lock ID that the user has used. A new lock needs a higher one.
     lock_highest: Option<LockId>,
     uses_before_move: u8,
-    /// [`Self::with_extensions`] has enabled footprints and reclaim.
-    has_extensions: bool,
     footprint: Option<recovery::footprint::Footprint>,
     backup: recovery::backup::Backup,
     reclaim: Option<recovery::reclaim::LockReclaim>,
     payloads: lvb::payload::Payloads,
-    serves_calls: bool,
     outputs: VecDeque<Output>,
 }
 
@@ -147,12 +144,10 @@ impl Lockspace {
             unregistered: BTreeMap::new(),
             lock_highest: None,
             uses_before_move: migration::USES_BEFORE_MOVE,
-            has_extensions: false,
             footprint: None,
             backup: recovery::backup::Backup::default(),
             reclaim: None,
             payloads: lvb::payload::Payloads::default(),
-            serves_calls: false,
             outputs: VecDeque::new(),
         }
     }
@@ -182,8 +177,12 @@ impl Lockspace {
         match input {
             Input::Request { lock, name, mode, flags } => self.request_lock(lock, name, mode, flags),
             Input::Create { lock, name, mode } => self.create(lock, name, mode),
-            Input::Convert { lock, mode, flags, value } => self.convert(lock, mode, flags, value),
-            Input::Unlock { lock, value } => self.unlock(lock, value),
+            Input::Convert { lock, mode, flags, value, payload } => {
+                self.demote_with(lock, payload, |space| space.convert(lock, mode, flags, value))
+            }
+            Input::Unlock { lock, value, payload } => {
+                self.demote_with(lock, payload, |space| space.unlock(lock, value))
+            }
             Input::Cancel { lock } => self.cancel(lock),
             Input::Glimpse { glimpse, name } => self.glimpse(glimpse, GlimpseQuery { name, holders: false }),
             Input::WhoHolds { glimpse, name } => self.glimpse(glimpse, GlimpseQuery { name, holders: true }),
@@ -233,6 +232,12 @@ impl Lockspace {
     #[must_use]
     pub fn is_settled(&self) -> bool {
         self.phase == Phase::Settled
+    }
+
+    /// Whether `node` is a peer in the current epoch, and that epoch is settled.
+    #[must_use]
+    pub fn is_settled_with(&self, node: NodeId) -> bool {
+        self.is_settled() && self.peers.get(node).is_some()
     }
 
     /// Whether this node can leave without a loss of state: it is in [`EpochRecord::leaving`] or the only member, its

@@ -213,13 +213,13 @@ impl Lockspace {
         let Some(master) = self.table.resource(resource).map(|resource| resource.master) else { return };
         match master {
             Master::Here => self.process_request(lock),
-            Master::Member(slot) if converts => self.send_slot(slot, &Message::Convert { range_id: request }),
-            Master::Member(slot) => self.send_slot(slot, &Message::Request { name, range_id: request }),
+            Master::Member(slot) if converts => self.send_slot(slot, &Message::Convert { request }),
+            Master::Member(slot) => self.send_slot(slot, &Message::Request { name, request }),
             // The conversion is sent after the lock has been reported to the next master.
             Master::Lost | Master::Unknown if converts => (),
             Master::Lost | Master::Unknown => match self.directory.node_of(bucket_of(name)) {
                 Some(directory_node) if directory_node == self.me => self.directory_request(self.me, name, request),
-                Some(directory_node) => self.send(directory_node, &Message::Request { name, range_id: request }),
+                Some(directory_node) => self.send(directory_node, &Message::Request { name, request }),
                 None => (),
             },
         }
@@ -335,10 +335,6 @@ impl Lockspace {
         if held.is_some_and(|held| !held.compatible(wanted)) {
             self.outputs.push_back(Output::Blocking { lock, wanted });
         }
-    }
-
-    pub(super) fn on_registered(&mut self, name: ResourceName) {
-        self.confirm_registered(name);
     }
 
     /// Completes the registration of a resource that this node has created or that has migrated here: the directory

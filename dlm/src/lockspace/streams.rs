@@ -8,14 +8,12 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use super::lvb::payload::PAYLOADS;
-use super::recovery::footprint::{CALLS, EXTENSIONS};
 use super::{EpochRecord, Fault, GlimpseQuery, Lockspace, Output, Phase};
 use crate::invariant::required;
 use crate::name::{Epoch, NodeId, ResourceName};
 use crate::placement::bucket_of;
 use crate::ranges::RangeLockRequest;
-use crate::wire::{self, AnyMessage, Encoded, Extension, Frames, Message};
+use crate::wire::{self, Frames, Message};
 
 /// The most bytes of early frames that are buffered for one node.
 const EARLY_BYTES_MAX: usize = 256 << 20;
@@ -29,9 +27,6 @@ pub(super) struct PeerStream {
     pub(super) epoch: Epoch,
     /// The latest epoch for which it has sent all its reports.
     pub(super) reported: Epoch,
-    pub(super) has_extensions: bool,
-    pub(super) takes_payloads: bool,
-    pub(super) serves_calls: bool,
     /// This node has refused to return a lock of the peer's predecessor.
     pub(super) is_reclaim_refused: bool,
     /// The names that it masters and of which this node is the backup node.
@@ -40,7 +35,7 @@ pub(super) struct PeerStream {
     pub(super) is_backed_up: bool,
     out: Frames,
     /// The early messages, starting with the marker of their epoch.
-    early: VecDeque<AnyMessage>,
+    early: VecDeque<Message>,
     early_bytes: usize,
 }
 
@@ -50,9 +45,6 @@ impl PeerStream {
             id,
             epoch: Epoch(0),
             reported: Epoch(0),
-            has_extensions: false,
-            takes_payloads: false,
-            serves_calls: false,
             is_reclaim_refused: false,
             backup: BTreeSet::new(),
             is_backed_up: false,
@@ -164,21 +156,21 @@ impl PeerStreamSet {
 }
 
 impl Lockspace {
-    pub(super) fn send(&mut self, to: NodeId, message: &impl Encoded) {
+    pub(super) fn send(&mut self, to: NodeId, message: &Message) {
         if let Some(peer) = self.peers.get_mut(to) {
-            peer.out.append(message);
+            peer.out.push(message);
             self.peers.sending.insert(to.slot);
         }
     }
 
-    pub(super) fn send_slot(&mut self, slot: u16, message: &impl Encoded) {
+    pub(super) fn send_slot(&mut self, slot: u16, message: &Message) {
         if let Some(peer) = self.peers.by_slot.get_mut(&slot) {
-            peer.out.append(message);
+            peer.out.push(message);
             self.peers.sending.insert(slot);
         }
     }
 
-    pub(super) fn send_all(&mut self, message: &impl Encoded) {
+    pub(crate) fn send_all(&mut self, message: &Message) {
         for peer in self.peers.ids() {
             self.send(peer, message);
         }
@@ -200,7 +192,7 @@ impl Lockspace {
             }
             return;
         };
-        let messages = match wire::decode_any(&bytes) {
+        let messages = match wire::decode(&bytes) {
             Ok(messages) => messages,
             Err(error) => return self.fault(from, Fault::Frame(error)),
         };
@@ -212,9 +204,9 @@ impl Lockspace {
             peer.early.extend(messages);
             return;
         }
-        let mut messages: VecDeque<AnyMessage> = messages.into();
+        let mut messages: VecDeque<Message> = messages.into();
         while let Some(message) = messages.pop_front() {
-            if let AnyMessage::Base(Message::Marker { epoch: sent }) = message
+            if let Message::Marker { epoch: sent } = message
                 && sent > epoch
                 && !mutant!(EarlyMessagesHandled)
             {
@@ -235,7 +227,7 @@ impl Lockspace {
             while let Some(peer) = self.peers.get_mut(id)
                 && let Some(message) = peer.early.pop_front()
             {
-                if matches!(message, AnyMessage::Base(Message::Marker { epoch }) if epoch > self.epoch) {
+                if matches!(message, Message::Marker { epoch } if epoch > self.epoch) {
                     peer.early.push_front(message);
                     break;
                 }
@@ -255,37 +247,7 @@ impl Lockspace {
     }
 
     /// Dispatches a message that is not early.
-    fn message(&mut self, from: NodeId, message: AnyMessage) {
-        match message {
-            AnyMessage::Base(message) => self.base_message(from, message),
-            AnyMessage::Extension(message) => self.extension(from, message),
-        }
-    }
-
-    fn extension(&mut self, from: NodeId, message: Extension) {
-        let Some(peer) = self.peers.sender(from) else { return };
-        let late = peer.epoch != self.epoch;
-        match message {
-            // The sender repeats its backup records in this epoch.
-            Extension::Backup { .. }
-            | Extension::BackupConfirmed { .. }
-            | Extension::BackupEnded { .. }
-            | Extension::BackupComplete
-                if late => {}
-            Extension::Backup { name, confirm } => self.on_backup(from, name, confirm),
-            Extension::BackupConfirmed { name } => self.on_backup_confirmed(name),
-            Extension::BackupEnded { name } => self.with_peer(from, |peer| _ = peer.backup.remove(&name)),
-            Extension::BackupComplete => self.with_peer(from, |peer| peer.is_backed_up = true),
-            Extension::Reclaim { name, lock, op, mode, value } => {
-                self.on_reclaim(from, name, (lock, op, mode), value, late)
-            }
-            Extension::ReclaimRange { name, lock } => self.on_reclaim_range(from, name, lock),
-            Extension::Reclaimed { granted } => self.on_reclaimed(from, granted),
-            Extension::WithPayload { message, payload } => self.on_payload(from, message, payload),
-        }
-    }
-
-    pub(super) fn base_message(&mut self, from: NodeId, message: Message) {
+    pub(super) fn message(&mut self, from: NodeId, message: Message) {
         let Some(peer) = self.peers.sender(from) else { return };
         let late = peer.epoch != self.epoch;
         // Until the peer has reported for this epoch, it may rely on earlier reports that this node has discarded.
@@ -317,10 +279,8 @@ impl Lockspace {
             {
                 self.fault(from, Fault::Order("a report"));
             }
-            Message::Request { name, range_id: request } => self.on_request(from, name, request),
-            Message::Bounce { requester, term, name, range_id: request } => {
-                self.on_bounce(from, requester, term, name, request)
-            }
+            Message::Request { name, request } => self.on_request(from, name, request),
+            Message::Bounce { requester, term, name, request } => self.on_bounce(from, requester, term, name, request),
             Message::HoldsMaster { name } => self.on_holds_master(from, name),
             Message::HoldsLock { name, lock, op, mode, value } => {
                 self.on_holds_lock(from, name, lock, op, mode, value);
@@ -336,7 +296,7 @@ impl Lockspace {
             {
                 self.fault(from, Fault::Place("a directory node message"));
             }
-            Message::Forward { requester, term, name, range_id: request } => {
+            Message::Forward { requester, term, name, request } => {
                 self.on_forward(from, requester, term, name, request)
             }
             Message::BeMaster { lock, term, name } => self.on_be_master(from, lock, term, name),
@@ -347,17 +307,13 @@ impl Lockspace {
             Message::Queued { lock, op } => self.on_queued(from, lock, op),
             Message::Refused { lock, op, reason } => self.on_refused(from, lock, op, reason),
             Message::Blocking { lock, mode } => self.on_blocking(lock, mode),
-            Message::Convert { range_id: request } => self.on_convert(from, &request, may_lack_lock),
+            Message::Convert { request } => self.on_convert(from, &request, may_lack_lock),
             Message::Down { .. } | Message::Unlock { .. } if late && mutant!(LateReleaseDropped) => (),
             Message::Down { lock, op, mode, value } => self.on_down(from, lock, op, mode, value, may_lack_lock),
             Message::Unlock { lock, value } => self.on_unlock(from, lock, value),
             Message::Cancel { lock, op } => self.on_cancel(from, lock, op),
             Message::Register { name } => self.on_register(from, name, late),
-            // Reserved names announce optional features. Releases without the feature ignore them.
-            Message::Registered { name: EXTENSIONS } => self.with_peer(from, |peer| peer.has_extensions = true),
-            Message::Registered { name: PAYLOADS } => self.with_peer(from, |peer| peer.takes_payloads = true),
-            Message::Registered { name: CALLS } => self.with_peer(from, |peer| peer.serves_calls = true),
-            Message::Registered { name } => self.on_registered(name),
+            Message::Registered { name } => self.confirm_registered(name),
             // The migration of a mastership (`migration.rs`).
             Message::Offer { name, locks } => self.on_offer(from, name, locks),
             Message::Taken { name, taken } => self.on_taken(from, name, taken),
@@ -392,6 +348,22 @@ impl Lockspace {
             Message::ProbeAgain { name, range_id: request, clock } => self.on_probe_restart(from, name, request, clock),
             Message::ProbeHolders { probe, name, wanted } => self.on_probe_holders(from, probe, name, wanted),
             Message::Unregister { name, term } => self.on_unregister(from, name, term),
+            // The sender repeats its backup records in this epoch.
+            Message::Backup { .. }
+            | Message::BackupConfirmed { .. }
+            | Message::BackupEnded { .. }
+            | Message::BackupComplete
+                if late => {}
+            Message::Backup { name, confirm } => self.on_backup(from, name, confirm),
+            Message::BackupConfirmed { name } => self.on_backup_confirmed(name),
+            Message::BackupEnded { name } => self.with_peer(from, |peer| _ = peer.backup.remove(&name)),
+            Message::BackupComplete => self.with_peer(from, |peer| peer.is_backed_up = true),
+            Message::Reclaim { name, lock, op, mode, value } => {
+                self.on_reclaim(from, name, (lock, op, mode), value, late)
+            }
+            Message::ReclaimRange { name, lock } => self.on_reclaim_range(from, name, lock),
+            Message::Reclaimed { granted } => self.on_reclaimed(from, granted),
+            Message::WithPayload { message, payload } => self.on_payload(from, *message, payload),
         }
     }
 

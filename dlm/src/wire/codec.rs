@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::{AnyMessage, DeadlockProbe, Extension, FrameError, LockRequest, Message, Payload, Refusal};
+use super::{DeadlockProbe, FrameError, LockRequest, Message, Payload, Refusal};
 use crate::mode::Mode;
 use crate::name::{Class, Epoch, GlimpseId, LockId, NodeId, RangeId, ResourceName};
 use crate::ranges::{ByteRange, RangeAnswer, RangeFlags, RangeLock, RangeOwner};
@@ -16,7 +16,7 @@ trait WireField: Sized {
 }
 
 /// Reads the messages of a frame in order, and never past its end.
-pub(crate) struct FrameReader<'a> {
+pub(super) struct FrameReader<'a> {
     rest: &'a [u8],
     kind: u8,
 }
@@ -249,52 +249,25 @@ impl WireField for Payload {
     }
 }
 
-/// Only an extension contains a message, so the nesting has one level.
-impl WireField for Message {
+/// The message inside a `WithPayload`.
+impl WireField for Box<Message> {
     fn write(&self, out: &mut Vec<u8>) {
         self.encode(out);
     }
-    fn read(reader: &mut FrameReader<'_>, _field: &'static str) -> Result<Self, FrameError> {
-        reader.message()
-    }
-}
-
-/// A set of messages that a frame can hold.
-pub(crate) trait Encoded: Sized {
-    /// Appends the message.
-    fn encode(&self, out: &mut Vec<u8>);
-    /// Reads the fields of a message whose type the reader has just read. `None`: the type is not in this set.
-    fn decode(reader: &mut FrameReader<'_>) -> Result<Option<Self>, FrameError>;
-}
-
-impl FrameReader<'_> {
-    /// The next message.
-    pub(super) fn message<M: Encoded>(&mut self) -> Result<M, FrameError> {
-        self.kind = u8::read(self, "kind")?;
-        M::decode(self)?.ok_or(FrameError::Kind(self.kind))
-    }
-}
-
-impl Encoded for AnyMessage {
-    fn encode(&self, out: &mut Vec<u8>) {
-        match self {
-            Self::Base(message) => message.encode(out),
-            Self::Extension(message) => message.encode(out),
+    fn read(reader: &mut FrameReader<'_>, field: &'static str) -> Result<Self, FrameError> {
+        // Otherwise a frame could nest messages until the stack overflows.
+        if reader.rest.first() == Some(&reader.kind) {
+            return Err(reader.field(field, reader.kind.into()));
         }
-    }
-
-    fn decode(reader: &mut FrameReader<'_>) -> Result<Option<Self>, FrameError> {
-        match Message::decode(reader)? {
-            Some(message) => Ok(Some(Self::Base(message))),
-            None => Ok(Extension::decode(reader)?.map(Self::Extension)),
-        }
+        reader.message().map(Self::new)
     }
 }
 
 macro_rules! messages {
-    ($set:ident: $($number:literal $name:ident { $($field:ident),* })+) => {
-        impl Encoded for $set {
-            fn encode(&self, out: &mut Vec<u8>) {
+    ($($number:literal $name:ident { $($field:ident),* })+) => {
+        impl Message {
+            /// Appends the message.
+            pub(super) fn encode(&self, out: &mut Vec<u8>) {
                 match self {
                     $(Self::$name { $($field),* } => {
                         out.push($number);
@@ -302,29 +275,32 @@ macro_rules! messages {
                     })+
                 }
             }
+        }
 
-            fn decode(reader: &mut FrameReader<'_>) -> Result<Option<Self>, FrameError> {
-                Ok(Some(match reader.kind {
-                    $($number => Self::$name { $($field: WireField::read(reader, stringify!($field))?),* },)+
-                    _ => return Ok(None),
-                }))
+        impl FrameReader<'_> {
+            /// The next message.
+            pub(super) fn message(&mut self) -> Result<Message, FrameError> {
+                self.kind = u8::read(self, "kind")?;
+                Ok(match self.kind {
+                    $($number => Message::$name { $($field: WireField::read(self, stringify!($field))?),* },)+
+                    kind => return Err(FrameError::Kind(kind)),
+                })
             }
         }
     };
 }
 
 messages! {
-    Message:
     1 Marker { epoch }
-    2 Request { name, range_id }
-    3 Forward { requester, term, name, range_id }
-    4 Bounce { requester, term, name, range_id }
+    2 Request { name, request }
+    3 Forward { requester, term, name, request }
+    4 Bounce { requester, term, name, request }
     5 BeMaster { lock, term, name }
     6 Granted { lock, op, mode, value }
     7 Queued { lock, op }
     8 Refused { lock, op, reason }
     9 Blocking { lock, mode }
-    10 Convert { range_id }
+    10 Convert { request }
     11 Down { lock, op, mode, value }
     12 Unlock { lock, value }
     13 Cancel { lock, op }
@@ -350,10 +326,6 @@ messages! {
     33 ProbeRequest { probe, name, range_id }
     34 ProbeHolders { probe, name, wanted }
     35 ProbeAgain { name, range_id, clock }
-}
-
-messages! {
-    Extension:
     36 Backup { name, confirm }
     37 BackupConfirmed { name }
     38 BackupEnded { name }

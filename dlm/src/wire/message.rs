@@ -57,21 +57,21 @@ pub struct DeadlockProbe {
     pub range_id: RangeId,
 }
 
-/// A message of the base protocol. The *requester* owns a lock, the *master* keeps the resource's queue, and the
+/// A message of the lock protocol. The *requester* owns a lock, the *master* keeps the resource's queue, and the
 /// *directory node* records the master.
 ///
 /// `op` is the sequence number of a lock's request, `term` the number of a mastership, and `value` the lock value block
-/// (LVB). `requester` is the requester, `range_id` the request or the ID of a byte-range request, and `flags` its flags.
+/// (LVB). `range_id` is the ID of a byte-range request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Message {
     /// The messages that follow on this stream were sent in this epoch.
     Marker { epoch: Epoch },
     /// Requester to master, or to the directory node if the master is unknown: requests a new lock.
-    Request { name: ResourceName, range_id: LockRequest },
+    Request { name: ResourceName, request: LockRequest },
     /// Directory node to master: a forwarded request, with its requester. `term` is that of the recorded mastership.
-    Forward { requester: NodeId, term: u32, name: ResourceName, range_id: LockRequest },
+    Forward { requester: NodeId, term: u32, name: ResourceName, request: LockRequest },
     /// To the directory node: returns a request that reached a node other than the master.
-    Bounce { requester: NodeId, term: u32, name: ResourceName, range_id: LockRequest },
+    Bounce { requester: NodeId, term: u32, name: ResourceName, request: LockRequest },
     /// Directory node to requester: the resource has no master, so the requester becomes it.
     BeMaster { lock: LockId, term: u32, name: ResourceName },
     /// Master to requester: the request is granted in `mode`.
@@ -83,7 +83,7 @@ pub enum Message {
     /// Master to holder: a blocking callback. A request for `mode` conflicts with this lock.
     Blocking { lock: LockId, mode: Mode },
     /// Requester to master: requests a conversion to a mode that the held mode does not cover.
-    Convert { range_id: LockRequest },
+    Convert { request: LockRequest },
     /// Requester to master: the lock has been converted down to `mode`. No reply.
     Down { lock: LockId, op: u32, mode: Mode, value: Option<LockValueBlock> },
     /// Requester to master: the lock has been unlocked. No reply.
@@ -92,7 +92,7 @@ pub enum Message {
     Cancel { lock: LockId, op: u32 },
     /// Master to directory node: registers a resource that the sender has created and no other node can know yet.
     Register { name: ResourceName },
-    /// Directory node to master: confirms a `Register` or a migration. With a reserved name, it announces an extension.
+    /// Directory node to master: confirms a `Register` or a migration.
     Registered { name: ResourceName },
     /// Master to directory node: the resource has no locks left, so its record is to be removed. Also declines a
     /// `BeMaster`.
@@ -141,11 +141,6 @@ pub enum Message {
     Reported,
     /// The sender has received the reports of all members for this epoch, and has committed them.
     Complete,
-}
-
-/// Messages that release 0.1.0 does not know. They go only to nodes that have announced the extensions.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Extension {
     /// Master that is also the directory node, to the backup node: the sender masters this resource.
     Backup { name: ResourceName, confirm: bool },
     /// The reply, if `confirm` was set.
@@ -160,8 +155,8 @@ pub enum Extension {
     ReclaimRange { name: ResourceName, lock: RangeLock },
     /// The reply to either.
     Reclaimed { granted: bool },
-    /// A `Down`, `Unlock` or `Granted` with a payload. Support for it is announced separately.
-    WithPayload { message: Message, payload: Payload },
+    /// A `Down`, `Unlock` or `Granted` with a payload.
+    WithPayload { message: Box<Self>, payload: Payload },
 }
 
 /// Bytes that an exclusive holder passes to the next holders.
@@ -183,13 +178,4 @@ impl Payload {
     pub fn into_bytes(self) -> Arc<[u8]> {
         self.0
     }
-}
-
-/// Any message of a frame.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum AnyMessage {
-    /// A message that every release knows.
-    Base(Message),
-    /// A message that was added after release 0.1.0.
-    Extension(Extension),
 }

@@ -5,7 +5,8 @@
 //! message  kind u8 · fields, as `codec.rs` lists them
 //! ```
 //! All numbers are little-endian. The layout of the header is fixed, and the rest depends on the version. A node is
-//! admitted only if its [`VERSIONS`] overlap with those of all members.
+//! admitted only if its [`VERSIONS`] overlap with those of all members. Members do not negotiate the version of
+//! their frames: each sends [`VERSION`], and treats any other as a protocol violation.
 //!
 //! Invariants
 //! * A frame is decoded whole or not at all: no message of a malformed frame is handled.
@@ -14,8 +15,7 @@
 mod codec;
 mod message;
 
-pub(crate) use codec::Encoded;
-pub use message::{AnyMessage, DeadlockProbe, Extension, LockRequest, Message, Payload, Refusal};
+pub use message::{DeadlockProbe, LockRequest, Message, Payload, Refusal};
 
 use std::ops::RangeInclusive;
 
@@ -58,23 +58,11 @@ pub enum FrameError {
     },
 }
 
-/// Decodes a frame without [extensions](Extension).
+/// Decodes a frame.
 ///
 /// # Errors
 /// [`FrameError`]: the first defect of the frame.
 pub fn decode(frame: &[u8]) -> Result<Vec<Message>, FrameError> {
-    decode_as(frame)
-}
-
-/// Decodes a frame that may contain extensions.
-///
-/// # Errors
-/// As [`decode`].
-pub fn decode_any(frame: &[u8]) -> Result<Vec<AnyMessage>, FrameError> {
-    decode_as(frame)
-}
-
-fn decode_as<M: Encoded>(frame: &[u8]) -> Result<Vec<M>, FrameError> {
     let Some((header, body)) = frame.split_first_chunk::<HEADER_BYTES>() else { return Err(FrameError::Short) };
     let [version, zero, low, high] = *header;
     if version != VERSION {
@@ -107,15 +95,6 @@ pub struct Frames {
 impl Frames {
     /// Appends a message.
     pub fn push(&mut self, message: &Message) {
-        self.append(message);
-    }
-
-    /// As [`Frames::push`], for any message.
-    pub fn push_any(&mut self, message: &AnyMessage) {
-        self.append(message);
-    }
-
-    pub(crate) fn append(&mut self, message: &impl Encoded) {
         if self.count == u16::MAX || self.open.len() + MESSAGE_BYTES_MAX > FRAME_BYTES_MAX {
             self.close();
         }
@@ -127,7 +106,7 @@ impl Frames {
         if self.open.len() > FRAME_BYTES_MAX && self.count > 0 {
             self.open.truncate(start);
             self.close();
-            return self.append(message);
+            return self.push(message);
         }
         self.count += 1;
     }
@@ -174,11 +153,17 @@ mod tests {
     fn payloads_never_overfill_a_frame() {
         assert_eq!(Payload::new(&vec![7; Payload::BYTES_MAX + 1]), None);
         let payload = Payload::new(&vec![7; Payload::BYTES_MAX]).unwrap();
-        let sent = vec![AnyMessage::Extension(Extension::WithPayload { message: Message::Reported, payload }); 10];
+        let sent = vec![Message::WithPayload { message: Box::new(Message::Reported), payload }; 10];
         let mut frames = Frames::default();
-        sent.iter().for_each(|message| frames.push_any(message));
-        let received = std::iter::from_fn(|| frames.pop()).flat_map(|frame| decode_any(&frame).unwrap());
+        sent.iter().for_each(|message| frames.push(message));
+        let received = std::iter::from_fn(|| frames.pop()).flat_map(|frame| decode(&frame).unwrap());
         assert!(received.eq(sent));
+    }
+
+    #[test]
+    fn nested_payloads_are_rejected() {
+        let frame = [vec![VERSION, 0, 1, 0], vec![43; FRAME_BYTES_MAX - HEADER_BYTES]].concat();
+        assert_eq!(decode(&frame), Err(FrameError::Field { kind: 43, field: "message", found: 43 }));
     }
 
     #[test]

@@ -14,12 +14,12 @@ impl Simulation {
         if self.faults_over() {
             return;
         }
-        let after = self.rng.between(2_000, if self.has_extensions { 120_000 } else { 60_000 });
+        let after = self.rng.between(2_000, if self.has_successors { 120_000 } else { 60_000 });
         self.at(after, Event::Fault);
         let members: Vec<NodeId> = self.cluster.members.iter().copied().collect();
         let chosen = *self.rng.pick(&members);
         match self.rng.below(100) {
-            30..65 if self.has_extensions && members.len() > 1 => self.evict(chosen),
+            30..65 if self.has_successors && members.len() > 1 => self.evict(chosen),
             0..25 => {
                 let other = *self.rng.pick(&members);
                 let until = self.now + self.rng.between(1_000, 60_000);
@@ -78,7 +78,7 @@ impl Simulation {
         self.cluster.members.insert(id);
         // The new node is told which of the remaining victims are fenced.
         for victim in self.cluster.victims.clone() {
-            if !self.nodes[&victim].alive && (!self.has_extensions || self.fenced.contains(&victim)) {
+            if !self.nodes[&victim].alive && self.fenced.contains(&victim) {
                 self.at(0, Event::Notify(id, Box::new(ClusterEvent::Fenced(victim))));
             }
         }
@@ -97,7 +97,7 @@ impl Simulation {
             let after = if self.rng.chance(15) { self.rng.between(1_000, 80_000) } else { self.rng.between(50, 3_000) };
             if is_member || self.rng.chance(50) {
                 // A victim's locks matter most while it is unaware of its eviction.
-                let after = if is_member || !self.has_extensions { after } else { self.rng.between(50, 80_000) };
+                let after = if is_member || !self.has_successors { after } else { self.rng.between(50, 80_000) };
                 self.at(after, Event::Notify(id, Box::new(ClusterEvent::Epoch(record.clone()))));
             }
         }
@@ -106,7 +106,7 @@ impl Simulation {
     fn notify_all(&mut self, event: &ClusterEvent) {
         let mut nodes: Vec<NodeId> = self.nodes.iter().filter(|(_, node)| node.alive).map(|(id, _)| *id).collect();
         // A victim must not learn that a successor's predecessor is fenced, because it has missed the reclaim.
-        nodes.retain(|id| !self.has_extensions || self.cluster.members.contains(id));
+        nodes.retain(|id| self.cluster.members.contains(id));
         for id in nodes {
             let after = if self.rng.chance(20) { self.rng.between(1_000, 50_000) } else { self.rng.between(50, 2_000) };
             self.at(after, Event::Notify(id, Box::new(event.clone())));
@@ -175,14 +175,14 @@ impl Simulation {
         self.cluster.members.remove(&id);
         self.cluster.leaving.remove(&id);
         self.cluster.victims.insert(id);
-        // With the extensions, grants continue while the victim is alive, and its NL locks stop preserving LVBs.
-        self.failures += u64::from(self.has_extensions);
+        // Grants continue while the victim is alive, and its NL locks stop preserving LVBs.
+        self.failures += 1;
         if let Some(node) = self.nodes.get_mut(&id) {
             node.user.names_known = Some(self.names.len());
         }
         let record = self.cluster.decide();
         self.announce(&record);
-        let after = self.rng.between(0, if self.has_extensions { 150_000 } else { 40_000 });
+        let after = self.rng.between(0, if self.has_successors { 150_000 } else { 40_000 });
         self.at(after, Event::Fence(id));
     }
 

@@ -7,11 +7,13 @@
 use dlm::NodeId;
 use dlm::wire::{Frames, LockRequest, Message};
 
-use super::random_messages::{KINDS, MessageGenerator};
+use super::random_messages::MessageGenerator;
 use super::{Event, Simulation};
 
 /// A lock ID above all that the simulation uses.
 const NEVER_USED: u64 = 1 << 40;
+/// The kinds of message that it sends. The later ones, backup records and reclaims, state what only it can know.
+const KINDS: u8 = 35;
 
 impl Simulation {
     /// Sends a frame of invalid messages to a random peer, and schedules the next.
@@ -44,7 +46,7 @@ impl Simulation {
             let kind = u8::try_from(self.rng.below(u64::from(KINDS))).unwrap();
             let mut message = generator.message(&mut self.rng, kind);
             // Peers trust a member's statements about locks that it has requested, so use IDs that it has not.
-            if let Message::Convert { range_id: LockRequest { lock, .. } }
+            if let Message::Convert { request: LockRequest { lock, .. } }
             | Message::Down { lock, .. }
             | Message::Unlock { lock, .. } = &mut message
             {

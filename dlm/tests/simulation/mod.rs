@@ -106,16 +106,13 @@ pub struct Simulation {
     pub history: History,
     /// The number of glimpses that returned a value.
     pub glimpsed_values: u64,
-    /// Rises when a node fails or resumes and, with the extensions, when one is evicted. Some checks apply only while
-    /// it is 0.
+    /// Rises when a node fails, resumes or is evicted. Some checks apply only while it is 0.
     pub failures: u64,
     /// The member that also sends invalid messages. The next field says whether a peer has reported it.
     pub faulty_member: Option<NodeId>,
     pub faulty_member_reported: bool,
-    /// Most nodes have the extensions.
-    pub has_extensions: bool,
-    /// Some node has lacked them, and may have queued an anchor.
-    pub has_old_nodes: bool,
+    /// Most nodes keep backup records, and victims stay unfenced for longer and may resume.
+    pub has_successors: bool,
     /// Nodes that are reclaiming, and their predecessors.
     pub successors: BTreeMap<NodeId, NodeId>,
     /// How many reclaims have succeeded.
@@ -147,7 +144,7 @@ pub fn run(seed: u64, traced: bool) -> Run {
     Simulation::new(seed, traced, false).run()
 }
 
-/// One run with the extensions, and with victims that stay unfenced for longer.
+/// One run with backup records and successors.
 pub fn run_extended(seed: u64, traced: bool) -> Run {
     Simulation::new(seed, traced, true).run()
 }
@@ -177,7 +174,7 @@ impl Simulation {
         }
     }
 
-    fn new(seed: u64, traced: bool, has_extensions: bool) -> Self {
+    fn new(seed: u64, traced: bool, has_successors: bool) -> Self {
         let mut simulation = Self {
             // With another mapping, the rarest mutants need more seeds than their limit.
             rng: Rng::from_state(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15).wrapping_add(1)),
@@ -204,8 +201,7 @@ impl Simulation {
             failures: 0,
             faulty_member: None,
             faulty_member_reported: false,
-            has_extensions,
-            has_old_nodes: false,
+            has_successors,
             successors: BTreeMap::new(),
             resumed: 0,
             fenced: Default::default(),
@@ -322,7 +318,7 @@ impl Simulation {
         let Some(node) = self.nodes.get_mut(&id).filter(|node| node.alive) else { return };
         let what = self.timeline.is_some().then(|| match &input {
             Input::Frame { from, bytes } => {
-                format!("node {id} <- {from}: {:?}", dlm::wire::decode_any(bytes).unwrap_or_default())
+                format!("node {id} <- {from}: {:?}", dlm::wire::decode(bytes).unwrap_or_default())
             }
             other => format!("node {id}: {other:?}"),
         });

@@ -1,17 +1,14 @@
 //! Generates well-formed messages of every kind, with fields that are random or nearly valid.
 
-use dlm::wire::{DeadlockProbe, Extension, LockRequest, Message, Refusal};
+use dlm::wire::{DeadlockProbe, LockRequest, Message, Refusal};
 use dlm::{
     ByteRange, Class, Epoch, GlimpseId, LockId, LockValueBlock, Mode, NodeId, RangeAnswer, RangeFlags, RangeId,
     RangeLock, RangeOwner, ResourceName,
 };
 use test_kit::Rng;
 
-/// The number of message kinds in the base protocol.
-pub const KINDS: u8 = 35;
-/// The number of further kinds, which only nodes with the extensions exchange.
-#[allow(dead_code)] // Only the decoder fuzzer generates them.
-pub const EXTENSION_KINDS: u8 = 7;
+/// The number of message kinds that the generator produces.
+pub const KINDS: u8 = 42;
 
 /// The names and nodes from which the generator mostly picks.
 pub struct MessageGenerator<'a> {
@@ -74,21 +71,20 @@ impl MessageGenerator<'_> {
         })
     }
 
-    /// `kind` is below [`EXTENSION_KINDS`].
-    #[allow(dead_code)] // As above.
-    pub fn extension(&self, rng: &mut Rng, kind: u8) -> Extension {
+    /// A message about backup records or reclaim.
+    fn recovery_message(&self, rng: &mut Rng, kind: u8) -> Message {
         let name = self.name(rng);
         match kind {
-            0 => Extension::Backup { name, confirm: rng.chance(50) },
-            1 => Extension::BackupConfirmed { name },
-            2 => Extension::BackupEnded { name },
-            3 => Extension::BackupComplete,
-            4 => {
+            35 => Message::Backup { name, confirm: rng.chance(50) },
+            36 => Message::BackupConfirmed { name },
+            37 => Message::BackupEnded { name },
+            38 => Message::BackupComplete,
+            39 => {
                 let LockRequest { lock, op, mode, .. } = self.request(rng);
-                Extension::Reclaim { name, lock, op, mode, value: Self::value(rng) }
+                Message::Reclaim { name, lock, op, mode, value: Self::value(rng) }
             }
-            5 => Extension::ReclaimRange { name, lock: self.range_lock(rng) },
-            _ => Extension::Reclaimed { granted: rng.chance(50) },
+            40 => Message::ReclaimRange { name, lock: self.range_lock(rng) },
+            _ => Message::Reclaimed { granted: rng.chance(50) },
         }
     }
 
@@ -147,15 +143,15 @@ impl MessageGenerator<'_> {
         let (name, lock, op, mode) = (self.name(rng), self.lock(rng), Self::op(rng), *rng.pick(&Mode::ALL));
         match kind {
             0 => Message::Marker { epoch: Epoch(Self::number(rng)) },
-            1 => Message::Request { name, range_id: self.request(rng) },
-            2 => Message::Forward { requester: self.node(rng), term: op, name, range_id: self.request(rng) },
-            3 => Message::Bounce { requester: self.node(rng), term: op, name, range_id: self.request(rng) },
+            1 => Message::Request { name, request: self.request(rng) },
+            2 => Message::Forward { requester: self.node(rng), term: op, name, request: self.request(rng) },
+            3 => Message::Bounce { requester: self.node(rng), term: op, name, request: self.request(rng) },
             4 => Message::BeMaster { lock, term: op, name },
             5 => Message::Granted { lock, op, mode, value: Self::value(rng) },
             6 => Message::Queued { lock, op },
             7 => Message::Refused { lock, op, reason: Refusal::Deadlock },
             8 => Message::Blocking { lock, mode },
-            9 => Message::Convert { range_id: self.request(rng) },
+            9 => Message::Convert { request: self.request(rng) },
             10 => Message::Down { lock, op, mode, value: Self::value(rng) },
             11 => Message::Unlock { lock, value: Self::value(rng) },
             12 => Message::Cancel { lock, op },
@@ -180,7 +176,8 @@ impl MessageGenerator<'_> {
                 Message::GlimpseReply { glimpse: GlimpseId(lock.0), value: Self::value(rng).map(|value| value.bytes) }
             }
             26 => Message::Complete,
-            _ => self.range_message(rng, kind),
+            27..35 => self.range_message(rng, kind),
+            _ => self.recovery_message(rng, kind),
         }
     }
 }

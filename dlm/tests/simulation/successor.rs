@@ -1,4 +1,4 @@
-//! Simulates the extensions: backup records, and evicted nodes that resume under a new identity.
+//! Simulates backup records, and evicted nodes that resume under a new identity.
 
 use dlm::{Lockspace, NodeId, Reclaiming};
 
@@ -6,21 +6,16 @@ use super::{Event, Simulation};
 
 impl Simulation {
     pub fn new_lockspace(&mut self, id: NodeId) -> Lockspace {
-        let space = Lockspace::new(id).moving_after(self.uses_before_move);
-        // A few nodes are of release 0.1.0.
-        if !self.has_extensions || self.rng.chance(3) {
-            self.has_old_nodes = true;
-            return space;
-        }
-        let mut space = space.with_extensions();
-        space.keep_backup_records(self.rng.chance(75));
+        let mut space = Lockspace::new(id).moving_after(self.uses_before_move);
+        // Two draws, because the recorded seeds of past failures depend on the sequence of random numbers.
+        space.keep_backup_records(self.has_successors && !self.rng.chance(3) && self.rng.chance(75));
         space
     }
 
     /// Handles a live victim that has learned of its eviction. Returns whether it resumes as a new member.
     pub fn resume(&mut self, victim: NodeId) -> bool {
         let is_plain = !self.successors.contains_key(&victim) && !self.nodes[&victim].user.leaving;
-        if !self.has_extensions || !is_plain || !self.nodes[&victim].alive || self.nodes[&victim].space.epoch().0 == 0 {
+        if !self.has_successors || !is_plain || !self.nodes[&victim].alive || self.nodes[&victim].space.epoch().0 == 0 {
             return false;
         }
         self.drain(victim);
@@ -67,7 +62,7 @@ impl Simulation {
     /// Whether the fencing of `victim` is postponed for its successor, which must finish once the faults are over.
     pub fn postpones_fencing(&mut self, victim: NodeId) -> bool {
         let is_reclaiming = self.successors.values().any(|old| *old == victim);
-        if !is_reclaiming || self.has_old_nodes || !self.faults_over() && self.rng.chance(30) {
+        if !is_reclaiming || !self.faults_over() && self.rng.chance(30) {
             return false;
         }
         if self.now > 5_000_000 {

@@ -190,7 +190,7 @@ impl Simulation {
             }
             None
         };
-        self.input(id, Input::Convert { lock, mode, flags, value });
+        self.input(id, Input::Convert { lock, mode, flags, value, payload: None });
     }
 
     pub fn unlock(&mut self, id: NodeId, lock: LockId) {
@@ -203,7 +203,7 @@ impl Simulation {
         {
             self.expected_values.insert(user_lock.name, ExpectedValue::MaybeFreed(bytes));
         }
-        self.input(id, Input::Unlock { lock, value });
+        self.input(id, Input::Unlock { lock, value, payload: None });
     }
 
     pub fn demote(&mut self, id: NodeId, lock: LockId) {

@@ -42,17 +42,6 @@ impl Members {
     }
 }
 
-/// The peer that holds a glock.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Holder {
-    /// A member that serves calls.
-    Server(Session),
-    /// A member that runs a release without calls.
-    Older,
-    /// There is none, or several, or a failed node.
-    Unknown,
-}
-
 /// The result of a call.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Delivery {
@@ -69,11 +58,11 @@ pub trait CallChannel: Send + Sync {
     /// The number of the current epoch, or 0 if this node is no member.
     fn epoch(&self) -> u64;
 
-    /// `None` unless the epoch is settled and all peers serve calls.
+    /// `None` unless the epoch is settled.
     fn members(&self) -> Option<Members>;
 
-    /// Asks the lock manager for the only peer that holds `name`.
-    fn holder(&self, name: Name) -> BoxFuture<'_, Holder>;
+    /// Asks the lock manager for the only peer that holds `name`. `None` if there is none, or several, or a failed node.
+    fn holder(&self, name: Name) -> BoxFuture<'_, Option<Session>>;
 
     /// Sends a request about the glock `name`, and waits for the reply or for the end of the session.
     fn call<'a>(&'a self, session: Session, name: Name, request: &'a [u8]) -> BoxFuture<'a, Delivery>;
@@ -94,9 +83,7 @@ pub trait IncomingCall: Send + Sync {
     fn is_current(&self) -> bool;
 
     /// The session, in which the receiver can call the requester back.
-    fn session(&self) -> Option<Session> {
-        None
-    }
+    fn session(&self) -> Session;
 
     /// Whether `node` has sent this call, or is no longer a member.
     fn is_sender_or_gone(&self, node: Writer) -> bool;

@@ -51,7 +51,7 @@ pub(crate) struct Delegation {
     /// The epoch, and the grant of [`Name::delegation`], from before the request.
     pub(crate) epoch: u64,
     pub(crate) grant_seq: GrantSeq,
-    /// `None` if the server has refused, as those of release 0.4.0 do.
+    /// `None` if the server has refused.
     pub(crate) attr: Option<Attr>,
     pub(crate) has_xattrs: bool,
     pub(crate) received_at: Duration,

@@ -1,7 +1,6 @@
 //! Checks, before the volume grows, that every peer sees the larger device. A peer that does not would withdraw.
 //!
 //! Each node holds [`Name::node`] of its journal exclusively, and answers a glimpse of that lock with its device size.
-//! Releases without this feature answer such a glimpse with nothing, so the lock protocol is unchanged.
 
 use std::time::Duration;
 
@@ -55,7 +54,7 @@ pub(crate) async fn check_size(
                 "sees a device of {size_bytes} bytes, but {needed_bytes} are needed; rescan the device on that node"
             ),
             SizeReply::Missing if unreported == Unreported::Refuse => format!(
-                "did not report its device size (older lunfs release, or not responding); check that \
+                "did not report its device size (not responding); check that \
                  'blockdev --getsize64' shows at least {needed_bytes} on that node, then use --assume-rescanned"
             ),
             SizeReply::Unused | SizeReply::Size(_) | SizeReply::Missing => continue,

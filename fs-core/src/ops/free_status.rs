@@ -1,7 +1,7 @@
 //! Asks the nodes whether they are freeing orphans, so that an operation does not fail with ENOSPC meanwhile.
 //!
 //! The question is a glimpse of each peer's [`Name::node`], and the status follows the device size in the reply.
-//! Releases up to 0.3.0 send no status. The glimpse also makes a peer retry its orphans (`fs/orphans.rs`).
+//! The glimpse also makes a peer retry its orphans (`fs/orphans.rs`).
 
 use std::collections::BTreeMap;
 use std::time::Duration;

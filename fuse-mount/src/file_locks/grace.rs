@@ -63,8 +63,8 @@ pub struct Grace {
 /// The data with which the next daemon verifies that a grace period has covered the whole restart.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub struct Protection {
-    /// The number of incarnations that the cluster had admitted when the grace period began. A node of an older release
-    /// that joins later does not observe the grace period.
+    /// The number of incarnations that the cluster had admitted when the grace period began. A node that joins later
+    /// has not confirmed the grace period.
     admissions: u64,
     /// The time up to which the restarting node relies on the grace period, in microseconds on the lease clock.
     until: u64,

@@ -5,7 +5,8 @@
 //! has queued, and to release the flock(2) locks that it only caches. Then it tries again.
 //!
 //! That request is a glimpse of the holder's *beacon*: a resource that a node holds exclusively from its first file
-//! lock on. Nodes of release 0.1.0 have no beacon; for them, the requester waits a moment instead.
+//! lock on. A node that has resumed holds its former locks before it has a new beacon; the requester then waits a
+//! moment instead.
 
 use std::collections::HashMap;
 use std::sync::{Arc, OnceLock, Weak};

@@ -173,7 +173,7 @@ impl FileLocks {
                 self.replies.lock().flocks.entry(lock).and_modify(|(_, is_contended)| *is_contended = false);
                 let mode = Mode::ProtectedRead;
                 let flags = RequestFlags::default();
-                self.member.lock(Input::Convert { lock, mode, flags, value: None }).ok();
+                self.member.lock(Input::Convert { lock, mode, flags, value: None, payload: None }).ok();
             }
             _ => return false,
         }
@@ -192,12 +192,11 @@ impl FileLocks {
         self.reduce(&mut entry.owners.lock().node_flock)
     }
 
-    /// Whether this node may cache locks: every peer asks for cached locks, as those of release 0.2.0 and later do, and
-    /// this node holds its beacon.
+    /// Whether this node may cache locks: the epoch is settled, and this node holds its beacon, through which peers
+    /// ask for them.
     pub(super) fn may_cache(&self) -> bool {
-        let me = self
-            .member
-            .inspect(|engine| engine.locks().filter(|locks| locks.all_take_payloads()).map(|locks| locks.me()));
+        let me =
+            self.member.inspect(|engine| engine.locks().filter(|locks| locks.is_settled()).map(|locks| locks.me()));
         me.is_some_and(|me| self.beacons.lock().get(&me).is_some_and(|beacon| beacon.initialized()))
     }
 

@@ -166,7 +166,7 @@ impl FileLocks {
     pub(super) fn unlock(&self, lock: LockId) {
         self.replies.lock().flocks.remove(&lock);
         // An error means that this node is no longer a member, and has no locks.
-        self.member.lock(Input::Unlock { lock, value: None }).ok();
+        self.member.lock(Input::Unlock { lock, value: None, payload: None }).ok();
     }
 
     /// Takes the NL lock by which this node keeps a resource, unless `null_lock` has it already. Masters of earlier

@@ -102,7 +102,9 @@ impl SignallingLocks {
     }
 
     fn unlock_or_cancel(&self, lock: LockId, is_granted: bool) {
-        self.member.lock(if is_granted { Input::Unlock { lock, value: None } } else { Input::Cancel { lock } }).ok();
+        self.member
+            .lock(if is_granted { Input::Unlock { lock, value: None, payload: None } } else { Input::Cancel { lock } })
+            .ok();
     }
 
     /// Handles an event of the lock manager. Returns whether it concerned one of these locks or glimpses.

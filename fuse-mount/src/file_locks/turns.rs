@@ -31,7 +31,7 @@ impl Turn {
     pub fn share(&mut self) {
         if std::mem::take(&mut self.is_exclusive) && self.locks.turns.lock().is_some() {
             let (lock, mode, flags) = (self.lock, Mode::ProtectedRead, RequestFlags::default());
-            self.locks.member.lock(Input::Convert { lock, mode, flags, value: None }).ok();
+            self.locks.member.lock(Input::Convert { lock, mode, flags, value: None, payload: None }).ok();
         }
     }
 }

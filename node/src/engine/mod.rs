@@ -171,23 +171,18 @@ impl Node {
     /// # Errors
     /// [`Misuse`]; [`Misuse::Outside`] also while this node is not a member. Nothing has changed then.
     pub fn lock(&mut self, input: dlm::Input) -> Result<(), Misuse> {
-        self.lock_with_payload(input, None)
-    }
-
-    pub(crate) fn take_payload(&mut self, lock: dlm::LockId) -> Option<Payload> {
-        self.locks_mut()?.take_payload(lock)
-    }
-
-    pub(crate) fn lock_with_payload(&mut self, input: dlm::Input, payload: Option<Payload>) -> Result<(), Misuse> {
         use dlm::Input::{Epoch, Fenced, Frame, Recovered, Scanned};
         let is_internal = matches!(input, Frame { .. } | Epoch(_) | Fenced { .. } | Scanned { .. } | Recovered { .. });
-        let result =
-            self.locks_mut().filter(|_| !is_internal).ok_or(Misuse::Outside)?.handle_with_payload(input, payload);
+        let result = self.locks_mut().filter(|_| !is_internal).ok_or(Misuse::Outside)?.handle(input);
         if let Some(incarnation) = &mut self.incarnation {
             incarnation.has_used_locks = true;
         }
         self.process_lock_outputs();
         result
+    }
+
+    pub(crate) fn take_payload(&mut self, lock: dlm::LockId) -> Option<Payload> {
+        self.locks_mut()?.take_payload(lock)
     }
 
     /// The next output. After each [`Node::handle`] and [`Node::lock`], call it until it returns `None`, and carry out
@@ -231,7 +226,7 @@ impl Node {
 
     /// The lockspace of a new incarnation.
     fn new_locks(&mut self, node: cluster::id::NodeId) -> Lockspace {
-        let mut locks = Lockspace::new(lock_node(node)).with_extensions().with_payloads().with_calls();
+        let mut locks = Lockspace::new(lock_node(node));
         if let Some(predecessor) = self.suspended.take() {
             locks.inherit(predecessor);
         }

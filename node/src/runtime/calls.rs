@@ -12,7 +12,7 @@ use std::time::Duration;
 use cluster::epoch::Epoch;
 use cluster::id::{NodeId, Tick};
 use fs_core::format::log::Writer;
-use fs_core::glock::calls::{CallChannel, Delivery, Holder, IncomingCall, MESSAGE_BYTES_MAX, Members, Session};
+use fs_core::glock::calls::{CallChannel, Delivery, IncomingCall, MESSAGE_BYTES_MAX, Members, Session};
 use fs_core::glock::service::Name;
 use futures_util::future::{BoxFuture, join_all};
 use parking_lot::Mutex;
@@ -212,7 +212,7 @@ impl ClusterHandle {
     /// As [`ClusterHandle::inquire`], for one peer.
     pub async fn inquire_of(&self, peer: NodeId, request: &[u8], limit: Duration) -> Option<Vec<u8>> {
         let (own, peer) = (self.member.inspect(|node| node.membership().member())?, writer(peer));
-        self.member.inspect(|node| node.locks()?.serves_calls(node_of(peer))).filter(|serves| *serves)?;
+        self.member.inspect(|node| node.locks()?.is_settled_with(node_of(peer)).then_some(()))?;
         let request = [&[INQUIRY], request].concat();
         let call = self.core.locks.calls.call(&self.member, Session::new(writer(own), peer), None, &request);
         match self.core.clock.timeout(limit, call).await? {
@@ -232,21 +232,18 @@ impl CallChannel for ClusterLocks {
             let (epoch, locks) = (node.membership().epoch(), node.locks()?);
             let own = writer_of(locks.me());
             let peers = epoch.members.iter().map(|member| writer(*member)).filter(|peer| *peer != own);
-            let session = |peer| locks.serves_calls(node_of(peer))?.then_some(Session::new(own, peer));
+            let session = |peer| locks.is_settled_with(node_of(peer)).then_some(Session::new(own, peer));
             Some(Members::new(epoch.number, peers.map(session).collect::<Option<_>>()?))
         })
     }
 
-    fn holder(&self, name: Name) -> BoxFuture<'_, Holder> {
+    fn holder(&self, name: Name) -> BoxFuture<'_, Option<Session>> {
         Box::pin(async move {
-            let (&[holder], Ok(member)) = (self.holders(name).await.as_slice(), self.member()) else {
-                return Holder::Unknown;
-            };
-            let found = |locks: &dlm::Lockspace| {
-                let session = Session::new(writer_of(locks.me()), writer_of(holder));
-                Some(if locks.serves_calls(holder)? { Holder::Server(session) } else { Holder::Older })
-            };
-            member.inspect(|node| node.locks().and_then(found)).unwrap_or(Holder::Unknown)
+            let &[holder] = self.holders(name).await.as_slice() else { return None };
+            self.member().ok()?.inspect(|node| {
+                let locks = node.locks().filter(|locks| locks.is_settled_with(holder))?;
+                Some(Session::new(writer_of(locks.me()), writer_of(holder)))
+            })
         })
     }
 
@@ -285,8 +282,8 @@ impl IncomingCall for PeerCall {
         self.member.upgrade().is_some_and(|member| exists(self.session, &member))
     }
 
-    fn session(&self) -> Option<Session> {
-        Some(self.session)
+    fn session(&self) -> Session {
+        self.session
     }
 
     fn is_sender_or_gone(&self, node: Writer) -> bool {

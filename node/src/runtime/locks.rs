@@ -287,7 +287,9 @@ impl ClusterLocks {
             held.pending = PendingLockRequest::boxed(self.clock.now(), mode, sender);
             held.lock
         };
-        self.member()?.lock(dlm::Input::Convert { lock, mode, flags, value: None }).map_err(log_as_withdrawn)?;
+        self.member()?
+            .lock(dlm::Input::Convert { lock, mode, flags, value: None, payload: None })
+            .map_err(log_as_withdrawn)?;
         self.wait_for_reply(name, mode, reply).await
     }
 
@@ -343,15 +345,11 @@ impl ClusterLocks {
             shrink(&mut table.names);
             held.lock
         };
-        self.submit_with_payload(dlm::Input::Unlock { lock, value }, payload);
+        self.submit(dlm::Input::Unlock { lock, value, payload });
     }
 
     fn submit(&self, input: dlm::Input) {
-        self.submit_with_payload(input, None);
-    }
-
-    fn submit_with_payload(&self, input: dlm::Input, payload: Option<Payload>) {
-        if let Ok(Err(error)) = self.member().map(|member| member.lock_with_payload(input, payload)) {
+        if let Ok(Err(error)) = self.member().map(|member| member.lock(input)) {
             tracing::debug!(%error, "cannot release a lock");
         }
     }
@@ -459,8 +457,7 @@ impl LockService for ClusterLocks {
     }
 
     fn carries_payloads(&self) -> bool {
-        self.member()
-            .is_ok_and(|member| member.inspect(|node| node.locks().is_some_and(dlm::Lockspace::all_take_payloads)))
+        self.member().is_ok_and(|member| member.inspect(|node| node.locks().is_some_and(dlm::Lockspace::is_settled)))
     }
 
     fn take_payload(&self, name: Name) -> Option<Arc<[u8]>> {
@@ -489,10 +486,7 @@ impl LockService for ClusterLocks {
         let Some(mode) = bridge::mode(keep) else { return self.unlock(name, value, payload) };
         let lock = self.table.lock().held.get(&name).map(|held| held.lock);
         if let Some(lock) = lock {
-            self.submit_with_payload(
-                dlm::Input::Convert { lock, mode, flags: RequestFlags::default(), value },
-                payload,
-            );
+            self.submit(dlm::Input::Convert { lock, mode, flags: RequestFlags::default(), value, payload });
         }
     }
 

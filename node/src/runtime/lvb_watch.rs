@@ -59,7 +59,7 @@ impl LvbWatch {
         match (event, reader) {
             (Output::Granted { value, .. }, Some(reader)) => {
                 reader.send(value.clone()).ok();
-                member.lock(Input::Unlock { lock, value: None }).ok();
+                member.lock(Input::Unlock { lock, value: None, payload: None }).ok();
             }
             (Output::Granted { .. }, None) => {}
             _ => self.null_locks.lock().retain(|_, null_lock| *null_lock != lock),
@@ -81,7 +81,7 @@ impl LvbWatch {
                 *reader = Some(oneshot::channel().0);
                 continue;
             }
-            member.lock(Input::Unlock { lock, value: None }).ok();
+            member.lock(Input::Unlock { lock, value: None, payload: None }).ok();
         }
     }
 }

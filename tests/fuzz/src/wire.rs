@@ -5,7 +5,7 @@ mod generator;
 
 use std::time::Duration;
 
-use dlm::wire::{AnyMessage, Frames, Message};
+use dlm::wire::{Frames, Message};
 use dlm::{Class, Epoch, EpochRecord, Input, LockId, Lockspace, Mode, NodeId, ResourceName, Subject};
 use node::engine::frame::{self, Frame, RecoveryMessage};
 use test_kit::Rng;
@@ -25,9 +25,9 @@ fn name(number: u64) -> ResourceName {
     ResourceName { class: Class(1), number, generation: 1 }
 }
 
-fn encode(messages: &[AnyMessage]) -> Option<Vec<u8>> {
+fn encode(messages: &[Message]) -> Option<Vec<u8>> {
     let mut frames = Frames::default();
-    messages.iter().for_each(|message| frames.push_any(message));
+    messages.iter().for_each(|message| frames.push(message));
     frames.pop()
 }
 
@@ -45,11 +45,8 @@ fn seeds() -> Vec<Vec<u8>> {
 
     let generator = generator::MessageGenerator { names: &[1, 2, 3, 4].map(name), nodes: &NODES, lock_first: 0 };
     let mut rng = Rng::new(1);
-    for kind in (0..generator::KINDS + generator::EXTENSION_KINDS).cycle().take(1000) {
-        let message = match kind.checked_sub(generator::KINDS) {
-            None => AnyMessage::Base(generator.message(&mut rng, kind)),
-            Some(kind) => AnyMessage::Extension(generator.extension(&mut rng, kind)),
-        };
+    for kind in (0..generator::KINDS).cycle().take(1000) {
+        let message = generator.message(&mut rng, kind);
         seeds.push([vec![LOCKS], encode(&[message]).unwrap(), vec![SEPARATOR]].concat());
     }
     seeds
@@ -94,7 +91,7 @@ fn feed_link<'a>(frames: impl Iterator<Item = &'a [u8]>) {
 
 fn feed_lockspace<'a>(frames: impl Iterator<Item = &'a [u8]>) {
     let (mut space, from, mode) = (Lockspace::new(NODES[0]), NODES[1], Mode::Exclusive);
-    let recovery = [Message::Marker { epoch: Epoch(1) }, Message::Reported, Message::Complete].map(AnyMessage::Base);
+    let recovery = [Message::Marker { epoch: Epoch(1) }, Message::Reported, Message::Complete];
     let request = |id| Input::Request { lock: LockId(id), name: name(id), mode, flags: dlm::RequestFlags::default() };
     for input in [
         Input::Epoch(EpochRecord { epoch: Epoch(1), members: NODES.to_vec(), ..EpochRecord::default() }),
@@ -106,7 +103,7 @@ fn feed_lockspace<'a>(frames: impl Iterator<Item = &'a [u8]>) {
         space.handle(input).unwrap();
     }
     for frame in frames {
-        let Ok(messages) = dlm::wire::decode_any(frame) else { continue };
+        let Ok(messages) = dlm::wire::decode(frame) else { continue };
         assert!(encode(&messages).is_none_or(|encoded| encoded == frame));
         space.handle(Input::Frame { from, bytes: frame.to_vec() }).unwrap();
         while space.poll_output().is_some() {}

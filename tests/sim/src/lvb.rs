@@ -74,7 +74,7 @@ impl LvbLocks {
                 expected.anchors -= 1;
                 expected.stamp.take_if(|_| expected.anchors == 0);
             }
-            self.member().lock(Input::Unlock { lock, value: None }).unwrap();
+            self.member().lock(Input::Unlock { lock, value: None, payload: None }).unwrap();
         }
     }
 
@@ -86,6 +86,6 @@ impl LvbLocks {
         if expected.is_some() && found.map(u32::from_be_bytes) != expected {
             self.sim.expect_fault(format_args!("the value of lock {resource} was lost"));
         }
-        self.member().lock(Input::Unlock { lock, value: Some(stamp.to_be_bytes().into()) }).unwrap();
+        self.member().lock(Input::Unlock { lock, value: Some(stamp.to_be_bytes().into()), payload: None }).unwrap();
     }
 }

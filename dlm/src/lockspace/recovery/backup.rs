@@ -15,7 +15,7 @@ use std::collections::BTreeMap;
 use crate::lockspace::Lockspace;
 use crate::name::{NodeId, ResourceName};
 use crate::placement::{bucket_of, directory_node_of};
-use crate::wire::Extension;
+use crate::wire::Message;
 
 #[derive(Debug, Default)]
 pub(crate) struct Backup {
@@ -33,7 +33,7 @@ impl Backup {
 }
 
 impl Lockspace {
-    /// Sets whether this node keeps backup records, from the next settled epoch on. Needs [`Self::with_extensions`].
+    /// Sets whether this node keeps backup records, from the next settled epoch on.
     pub const fn keep_backup_records(&mut self, is_wanted: bool) {
         self.backup.is_wanted = is_wanted;
     }
@@ -50,7 +50,7 @@ impl Lockspace {
 
     /// Sends the full list of backup records, if this node keeps them. Called when the epoch is settled.
     pub(crate) fn begin_backup(&mut self) {
-        self.backup.is_active = self.backup.is_wanted && self.all_have_extensions() && self.leaving.is_empty();
+        self.backup.is_active = self.backup.is_wanted && self.leaving.is_empty();
         if !self.backup.is_active {
             return;
         }
@@ -59,10 +59,10 @@ impl Lockspace {
                 && self.masters(index)
                 && let Some(node) = self.backup_node(name).filter(|_| !mutant!(BackupListOmitted))
             {
-                self.send(node, &Extension::Backup { name, confirm: false });
+                self.send(node, &Message::Backup { name, confirm: false });
             }
         }
-        self.send_all(&Extension::BackupComplete);
+        self.send_all(&Message::BackupComplete);
     }
 
     /// Voids the records at the start of a new epoch. Returns the names that waited for a confirmation.
@@ -75,14 +75,14 @@ impl Lockspace {
     pub(crate) fn back_up(&mut self, name: ResourceName) {
         if let Some(node) = self.backup_node(name) {
             *self.backup.unconfirmed.entry(name).or_default() += 1;
-            self.send(node, &Extension::Backup { name, confirm: true });
+            self.send(node, &Message::Backup { name, confirm: true });
         }
     }
 
     /// Withdraws the backup record for `name`, which this node has stopped mastering.
     pub(crate) fn drop_backup(&mut self, name: ResourceName) {
         if let Some(node) = self.backup_node(name) {
-            self.send(node, &Extension::BackupEnded { name });
+            self.send(node, &Message::BackupEnded { name });
         }
     }
 
@@ -90,7 +90,7 @@ impl Lockspace {
         let Some(peer) = self.peers.sender(from) else { return };
         peer.backup.insert(name);
         if confirm {
-            self.send(from, &Extension::BackupConfirmed { name });
+            self.send(from, &Message::BackupConfirmed { name });
         }
     }
 

@@ -97,7 +97,7 @@ impl Lockspace {
             self.abandon_rebuild(index);
         }
         self.send_all(&Message::Marker { epoch: self.epoch });
-        self.announce_extensions();
+        self.announce_features();
         self.purge_ranges_of_lost_nodes();
         for resource in affected {
             self.grant_pending(resource);

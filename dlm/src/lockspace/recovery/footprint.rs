@@ -7,20 +7,14 @@
 //! Invariants
 //! * A footprint is taken only from a settled epoch without victims, in the very next epoch.
 //! * It ends with the next change of membership, which may move or lose records and retained locks. Every unrecorded
-//!   name then waits, as it does with a 0.1.0 member.
+//!   name then waits.
 
 use std::collections::BTreeSet;
 
 use crate::lockspace::{EpochRecord, Lockspace, Phase};
-use crate::name::{Class, NodeId, ResourceName};
+use crate::name::{NodeId, ResourceName};
 use crate::placement::{BUCKETS, Bucket, bucket_of};
 use crate::table::ArenaIndex;
-use crate::wire::Message;
-
-/// A node announces the extensions by confirming the registration of this name, which release 0.1.0 ignores.
-pub(crate) const EXTENSIONS: ResourceName = ResourceName { class: Class(u8::MAX), number: 1, generation: u64::MAX };
-/// The same for calls.
-pub(crate) const CALLS: ResourceName = ResourceName { number: 3, ..EXTENSIONS };
 
 /// The resources that the victims mastered.
 #[derive(Debug)]
@@ -41,44 +35,6 @@ impl Footprint {
 }
 
 impl Lockspace {
-    /// Enables the extensions that release 0.1.0 lacks: only a victim's own locks wait for its fencing, and a successor
-    /// can [reclaim](Self::inherit) them. Both take effect while every member has enabled them.
-    #[must_use]
-    pub const fn with_extensions(mut self) -> Self {
-        self.has_extensions = true;
-        self
-    }
-
-    /// Announces that this node accepts calls, which its user exchanges with peers outside the lock protocol.
-    #[must_use]
-    pub const fn with_calls(mut self) -> Self {
-        self.serves_calls = true;
-        self
-    }
-
-    /// Whether a member has announced that it accepts calls. `None` if it is no member, or the epoch is not settled.
-    #[must_use]
-    pub fn serves_calls(&self, node: NodeId) -> Option<bool> {
-        self.peers.iter().find(|peer| peer.id == node && self.is_settled()).map(|peer| peer.serves_calls)
-    }
-
-    pub(crate) fn announce_extensions(&mut self) {
-        if self.serves_calls {
-            self.send_all(&Message::Registered { name: CALLS });
-        }
-        if self.payloads.is_enabled {
-            self.send_all(&Message::Registered { name: crate::lockspace::lvb::payload::PAYLOADS });
-        }
-        if self.has_extensions {
-            self.send_all(&Message::Registered { name: EXTENSIONS });
-        }
-    }
-
-    /// Whether every member has announced the extensions. Reliable once the epoch is settled.
-    pub(crate) fn all_have_extensions(&self) -> bool {
-        self.has_extensions && self.peers.iter().all(|peer| peer.has_extensions)
-    }
-
     /// Takes, keeps or drops the footprint for a new epoch. Call it before any other state changes for that epoch.
     pub(crate) fn take_footprint(&mut self, record: &EpochRecord) {
         let previous = self.footprint.take();
@@ -90,7 +46,7 @@ impl Lockspace {
             self.footprint = previous.filter(|_| record.victims.iter().any(|victim| self.victims.is_named(*victim)));
             return;
         }
-        let was_stable = self.phase == Phase::Settled && !self.victims.are_any() && self.all_have_extensions();
+        let was_stable = self.phase == Phase::Settled && !self.victims.are_any();
         if !is_plain || !was_stable || record.victims.iter().any(|victim| !lost.contains(victim)) {
             return;
         }
@@ -123,8 +79,7 @@ impl Lockspace {
         };
         let Some(resource) = self.table.resource_if_present(index) else { return false };
         let has_retained_locks = resource.has_retained_locks && !mutant!(VictimResourceForgotten);
-        self.has_extensions
-            && self.masters(index)
+        self.masters(index)
             && (has_retained_locks || self.victims.journal_names(resource.name.subject()) || has_ranges())
     }
 }

@@ -27,7 +27,7 @@ use crate::name::{LockId, NodeId, ResourceName};
 use crate::ranges::{RangeLock, RangeLockRequest, RangeOwner};
 use crate::table::{ArenaIndex, Master};
 use crate::value::LockValueBlock;
-use crate::wire::Extension;
+use crate::wire::Message;
 
 /// The progress of a successor's reclaim.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -36,8 +36,7 @@ pub enum Reclaiming {
     Pending,
     /// Every inherited lock is held again.
     Done,
-    /// The predecessor was fenced, or a member lacks the extensions. Every lock is void, and the user's inputs are
-    /// refused with [`Misuse::Outside`].
+    /// The predecessor was fenced. Every lock is void, and the user's inputs are refused with [`Misuse::Outside`].
     Failed,
 }
 
@@ -143,8 +142,7 @@ impl Lockspace {
         }
         let is_anchored = reclaim.anchors.as_ref().is_some_and(|anchors| anchors.len() == reclaim.anchored);
         if let Some(predecessor) = reclaim.predecessor.take_if(|_| is_anchored) {
-            let is_possible = self.all_have_extensions() && self.victims.is_unfenced(predecessor.me);
-            if !is_possible || self.move_held(&predecessor, reclaim).is_none() {
+            if !self.victims.is_unfenced(predecessor.me) || self.move_held(&predecessor, reclaim).is_none() {
                 reclaim.state = Reclaiming::Failed;
                 return;
             }
@@ -188,14 +186,14 @@ impl Lockspace {
                 let value = resource.value.as_deref().cloned();
                 self.reinstate(self.table.find(name)?, self.me, (lock.id, op, mode), value.clone())?;
                 if !mutant!(ReclaimedLockNotSent) {
-                    messages.push(Extension::Reclaim { name, lock: lock.id, op, mode, value });
+                    messages.push(Message::Reclaim { name, lock: lock.id, op, mode, value });
                 }
             }
             for lock in predecessor.ranges.tables.get(&from).into_iter().flat_map(|table| table.held().iter()) {
                 let lock = self.as_own(*lock);
                 self.ranges.table(self.table.find(name)?).put(&lock);
                 if !mutant!(ReclaimedRangeNotSent) {
-                    messages.push(Extension::ReclaimRange { name, lock });
+                    messages.push(Message::ReclaimRange { name, lock });
                 }
             }
             reclaim.created.extend(resource.unregistered.then_some(name));
@@ -316,7 +314,7 @@ impl Lockspace {
 
     fn reply_to_reclaim(&mut self, successor: NodeId, granted: bool) {
         self.with_peer(successor, |peer| peer.is_reclaim_refused |= !granted);
-        self.send(successor, &Extension::Reclaimed { granted });
+        self.send(successor, &Message::Reclaimed { granted });
     }
 
     pub(crate) fn on_reclaimed(&mut self, from: NodeId, granted: bool) {

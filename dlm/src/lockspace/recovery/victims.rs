@@ -166,10 +166,8 @@ impl Lockspace {
 
     /// Why `mode` must wait even if no granted lock conflicts with it.
     pub(crate) fn obstacle(&self, index: ArenaIndex, mode: Mode) -> Option<&'static str> {
-        // With the extensions, a victim's read lock blocks only the modes that conflict with it.
-        let conflicts = |held: Mode| {
-            !self.has_extensions || held.writes() || !held.compatible(mode) && !mutant!(VictimReadersIgnored)
-        };
+        // A victim's read lock blocks only the modes that conflict with it.
+        let conflicts = |held: Mode| held.writes() || !held.compatible(mode) && !mutant!(VictimReadersIgnored);
         let retained_locks = || self.victims.retained_locks.get(&index).into_iter().flatten();
         if self.is_resigning() {
             return Some("the master is leaving");

@@ -12,7 +12,7 @@ use crate::error::FsError;
 use crate::format::meta::BlockKind;
 use crate::format::receipt::{CallId, Finding, Outcome};
 use crate::fs::Fs;
-use crate::glock::calls::{CallWords, Holder};
+use crate::glock::calls::CallWords;
 use crate::glock::interrupt::{unless_interrupted, with_call_record};
 use crate::glock::service::{Mode, Name};
 use crate::mount::jindex;
@@ -71,7 +71,7 @@ impl Fs {
                     return Ok(finding);
                 }
                 Ok(None) => {}
-                // A node of an older release may be writing the block.
+                // The block is read without its glock.
                 Err(error) if self.volume.may_have_raced(&error, races) => races += 1,
                 Err(error) => return Err(error),
             }
@@ -91,8 +91,7 @@ impl Fs {
         }
         let (glocks, name) = (&self.volume.glocks, Name::journal(jid));
         let channel = glocks.calls().ok_or(FsError::Withdrawn)?;
-        let holder = unless_interrupted(channel.holder(name)).await?;
-        if let Holder::Server(session) = holder {
+        if let Some(session) = unless_interrupted(channel.holder(name)).await? {
             return Ok(match self.ask(session, name, &Request::Receipt { jid, id }).await? {
                 Reply::Done(outcome) => Some(Finding::Applied(outcome)),
                 Reply::NotFound => Some(Finding::Absent),
@@ -104,8 +103,7 @@ impl Fs {
         let _mounting = glocks.lock(Name::MOUNT, Mode::Exclusive).await?;
         match glocks.lock_at_once(name, Mode::Exclusive).await? {
             Some(unused) => unused.demote(Mode::Unlocked),
-            // That node has taken the journal after its replay, and keeps the receipts as they are.
-            None if holder == Holder::Older || mutant!(ReceiptReadBeforeReplay) => {}
+            None if mutant!(ReceiptReadBeforeReplay) => {}
             None => return Ok(None),
         }
         let files = jindex::node_files(&self.volume, "statfs_change").await?;

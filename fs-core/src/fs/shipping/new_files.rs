@@ -70,10 +70,9 @@ impl Fs {
         Ok(Reply::Exists)
     }
 
-    /// Whether the requester of `call` has taken the iopen glock of `ino`. Release 0.4.0 refuses the callback.
+    /// Whether the requester of `call` has taken the iopen glock of `ino`.
     pub(super) async fn has_requester_pinned(&self, call: &dyn IncomingCall, ino: InodeNo, id: CallId) -> bool {
-        let Some(session) = call.session() else { return false };
-        let reply = self.bounded(self.ask(session, Name::inode(ino), &Request::Pin { ino, id })).await;
+        let reply = self.bounded(self.ask(call.session(), Name::inode(ino), &Request::Pin { ino, id })).await;
         matches!(reply, Ok(Reply::Exists))
     }
 }

@@ -9,7 +9,7 @@ use super::{SlotGuard, node_id, semantics_of};
 use crate::error::FsError;
 use crate::format::receipt::{CallId, Finding, Outcome};
 use crate::fs::Fs;
-use crate::glock::calls::{Delivery, Holder, Session};
+use crate::glock::calls::{Delivery, Session};
 use crate::glock::interrupt::{InterruptibleSteps, set_uninterruptible, unless_interrupted, with_call_record};
 use crate::glock::routes::{Access, Server};
 use crate::glock::service::{Mode, Name};
@@ -114,7 +114,7 @@ impl Fs {
                     reply => return Ok(Some((reply, server))),
                 },
                 None => match unless_interrupted(channel.holder(name)).await? {
-                    Holder::Server(session) => {
+                    Some(session) => {
                         let offer = Request::Offer { ino, semantics: semantics_of(&self.volume.options) };
                         let reply = self.ask(session, name, &offer).await?;
                         if let Reply::Accepted { jid } = reply {
@@ -123,8 +123,7 @@ impl Fs {
                         }
                         reply
                     }
-                    Holder::Older => Reply::Refused,
-                    Holder::Unknown => break,
+                    None => break,
                 },
             };
             glocks.routes.set_server(ino, None);

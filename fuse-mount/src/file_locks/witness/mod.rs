@@ -31,7 +31,7 @@ use super::signalling::{Glimpse, SignallingLocks, resource_of};
 const WITNESS: Class = Class(20);
 const QUERY: Class = Class(21);
 
-/// A node that has just joined holds its `WITNESS` lock within this time, unless it is of an older release.
+/// A node that has just joined holds its `WITNESS` lock within this time.
 const APPEAR_MAX: Duration = Duration::from_secs(2);
 const RETRY_AFTER: Duration = Duration::from_millis(20);
 const FETCH_MAX: Duration = Duration::from_secs(5);
@@ -215,6 +215,6 @@ impl Witness {
             }
             self.clock.sleep(RETRY_AFTER).await;
         }
-        Err("a peer does not report its use of locks; it may be of an older release")
+        Err("a peer does not report its use of locks")
     }
 }

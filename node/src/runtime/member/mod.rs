@@ -309,10 +309,6 @@ impl Member {
         self.update(|state| state.node.lock(input))
     }
 
-    pub(crate) fn lock_with_payload(&self, input: dlm::Input, payload: Option<Payload>) -> Result<(), Misuse> {
-        self.update(|state| state.node.lock_with_payload(input, payload))
-    }
-
     pub(crate) fn take_payload(&self, lock: LockId) -> Option<Payload> {
         self.0.state.lock().node.take_payload(lock)
     }
