@@ -106,7 +106,7 @@ pub async fn mount(
         return Err(FsError::NotMountable("the device is read-only; mount with -o ro".into()));
     }
 
-    if locks.neighbours().is_some() && superblock.lock_proto != LOCK_PROTOCOL {
+    if locks.journal_writers().is_some() && superblock.lock_proto != LOCK_PROTOCOL {
         return Err(FsError::NotMountable(format!(
             "its lock protocol is {}, so kernel GFS2 could mount it concurrently; run 'lunfs adopt' first",
             superblock.lock_proto.escape_debug()
@@ -115,7 +115,7 @@ pub async fn mount(
 
     let disk = Arc::new(Disk::new(Arc::clone(&device), superblock.block_size));
     // In single-node mode, glocks cost nothing to acquire, and the kernel's cached attributes do not expire.
-    let inodes_max = if locks.neighbours().is_some() { options.cache_bytes / CACHE_BYTES_PER_INODE } else { 0 };
+    let inodes_max = if locks.journal_writers().is_some() { options.cache_bytes / CACHE_BYTES_PER_INODE } else { 0 };
     let inodes_max = usize::try_from(inodes_max).unwrap_or(usize::MAX);
     let cache = Arc::new(Cache::new(Arc::clone(&disk), options.cache_bytes).keeping_dinode_headers(inodes_max));
     let refs = Refs::default();

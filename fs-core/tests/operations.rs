@@ -13,6 +13,7 @@ mod copying;
 mod corruption;
 mod demotion;
 mod directory_quota;
+mod fake_locks;
 mod flags;
 mod freeze;
 mod group_commit;

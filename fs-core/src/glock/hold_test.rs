@@ -1,36 +1,18 @@
 //! Tests of the hold policy.
 
 use std::cell::Cell;
-use std::collections::BTreeSet;
 use std::pin::Pin;
 
 use futures_util::poll;
 
 use super::*;
-use crate::format::log::Writer;
-use crate::glock::service::{AcquireFuture, DemoteQueue, Grant, JournalWriters, LockService};
+use crate::glock::service::Grant;
+use crate::glock::tests::FakeCluster;
 use crate::types::Timestamp;
 use crate::types::env::Env;
 
 const NAME: Name = Name { kind: Kind::Inode, number: 17 };
 const MS: Duration = Duration::from_millis(1);
-
-/// A cluster that grants every request at once.
-struct GrantingCluster;
-
-impl LockService for GrantingCluster {
-    fn neighbours(&self) -> Option<JournalWriters> {
-        Some(JournalWriters { me: Writer::SINGLE_NODE, others: BTreeSet::new() })
-    }
-
-    fn ask_by(&self, _: Arc<DemoteQueue>) {}
-
-    fn acquire(&self, _: Name, _: Mode, _: bool) -> AcquireFuture<'_> {
-        Box::pin(std::future::ready(Ok(Grant::Acquired)))
-    }
-
-    fn release(&self, _: Name, _: Mode) {}
-}
 
 thread_local! {
     static NOW: Cell<Duration> = const { Cell::new(Duration::ZERO) };
@@ -54,7 +36,7 @@ impl Env for ManualClock {
 }
 
 fn glocks() -> Glocks {
-    let glocks = Glocks::new(Arc::new(GrantingCluster), Arc::default());
+    let glocks = FakeCluster { is_shared: true, acquire: |_| Box::pin(async { Ok(Grant::Acquired) }) }.glocks();
     glocks.contention().attach(&(Arc::new(ManualClock) as Arc<dyn Env>), |_| None);
     glocks
 }

@@ -116,9 +116,9 @@ impl Glocks {
     /// that the block cache uses.
     #[must_use]
     pub fn new(service: Arc<dyn LockService>, grant_counter: Arc<GrantCounter>) -> Self {
-        let is_shared = service.neighbours().is_some();
+        let is_shared = service.journal_writers().is_some();
         let demote_queue = Arc::<DemoteQueue>::default();
-        service.ask_by(Arc::clone(&demote_queue));
+        service.set_demote_queue(Arc::clone(&demote_queue));
         let is_referenced = Box::new(|_| false);
         Self {
             service,
@@ -462,7 +462,7 @@ impl Glocks {
                 std::mem::replace(&mut state.granted, Mode::Unlocked)
             };
             if held_mode != Mode::Unlocked && !self.has_delegations(glock.name) {
-                self.service.release(glock.name, Mode::Unlocked);
+                self.service.demote(glock.name, Mode::Unlocked, None);
             }
         }
     }
@@ -538,7 +538,7 @@ impl Glocks {
             let Some(glock) = evicted.and_then(|name| table.glocks.get(&name)) else { continue };
             // Spare a file with cached pages. A program that runs from it would fault them in again, and need the glock
             // again.
-            if spared < SPARED_MAX && self.service.has_cached_pages(glock.name) {
+            if spared < SPARED_MAX && self.service.kernel_caches().has_cached_pages(glock.name) {
                 glock.state.lock().is_in_idle_queue = true;
                 table.idle.push_back(glock.name);
                 spared += 1;
@@ -681,7 +681,7 @@ impl GlockGuard<'_> {
         if before != keep {
             let payload_bytes = payload.map(<[u8]>::len);
             tracing::debug!(lock = %self.glock.name, from = %before, to = %keep, payload_bytes, "glock demoted");
-            self.glocks.service.demote_with_payload(self.glock.name, keep, payload);
+            self.glocks.service.demote(self.glock.name, keep, payload);
         }
     }
 }

@@ -5,7 +5,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use super::calls::CallChannel;
-use super::service::{CacheInvalidation, DemoteQueue, JournalWriters, Kind, LockService, Mode, Name};
+use super::service::{CacheInvalidation, DemoteQueue, JournalWriters, KernelCaches, Kind, Mode, Name};
 use super::{GlockGuard, Glocks};
 use crate::error::FsError;
 use crate::glock::interrupt;
@@ -14,7 +14,7 @@ impl Glocks {
     /// This node and its current peers. `None` in single-node mode.
     #[must_use]
     pub fn journal_writers(&self) -> Option<JournalWriters> {
-        self.service.neighbours()
+        self.service.journal_writers()
     }
 
     /// The queue of demote requests, idle glocks, glimpses and prefetches.
@@ -80,7 +80,7 @@ impl Glocks {
         read().filter(|_| demoted_grant() == Some(before))
     }
 
-    /// See [`LockService::glimpse`]. Also `None` if the node expects to need the glock next.
+    /// See [`LockService::glimpse`](super::LockService::glimpse). Also `None` if the node expects to need the glock next.
     ///
     /// # Errors
     /// `Interrupted`.
@@ -98,31 +98,31 @@ impl Glocks {
         interrupt::unless_interrupted(self.service.glimpse(name)).await
     }
 
-    /// See [`LockService::holder_names`].
+    /// See [`LockService::holder_names`](super::LockService::holder_names).
     pub async fn holder_names(&self, name: Name) -> Vec<String> {
         self.service.holder_names(name).await
     }
 
-    /// See [`LockService::is_held_by_live_peer`].
+    /// See [`LockService::is_held_by_live_peer`](super::LockService::is_held_by_live_peer).
     pub(crate) async fn is_held_by_live_peer(&self, name: Name) -> bool {
         self.service.is_held_by_live_peer(name).await
     }
 
-    /// See [`LockService::calls`].
+    /// See [`LockService::calls`](super::LockService::calls).
     pub(crate) fn calls(&self) -> Option<&dyn CallChannel> {
         self.service.calls()
     }
 
-    /// See [`LockService::has_cached_pages`].
+    /// See [`KernelCaches::has_cached_pages`].
     pub(crate) fn has_cached_pages(&self, name: Name) -> bool {
-        self.service.has_cached_pages(name)
+        self.service.kernel_caches().has_cached_pages(name)
     }
 
     pub(crate) fn is_cut_off(&self) -> bool {
         self.service.is_cut_off()
     }
 
-    /// See [`LockService::is_lease_valid`].
+    /// See [`LockService::is_lease_valid`](super::LockService::is_lease_valid).
     #[must_use]
     pub fn is_lease_valid(&self) -> bool {
         self.service.is_lease_valid()
@@ -150,33 +150,33 @@ impl Glocks {
         interrupt::unless_interrupted(self.service.wait_for_lease()).await?
     }
 
-    /// See [`LockService::cache_pages`].
+    /// See [`KernelCaches::cache_pages`].
     pub fn cache_pages(&self, name: Name, range_bytes: Range<u64>) {
         invariant!(self.has(name, Mode::Shared), "the kernel gets pages without glock {name}");
-        self.service.cache_pages(name, range_bytes);
+        self.service.kernel_caches().cache_pages(name, range_bytes);
     }
 
-    /// See [`LockService::begin_invalidation`].
+    /// See [`KernelCaches::begin_invalidation`].
     #[must_use]
     pub fn begin_invalidation(&self, name: Name, keep: Mode) -> Box<dyn CacheInvalidation + '_> {
-        self.service.begin_invalidation(name, keep)
+        self.service.kernel_caches().begin_invalidation(name, keep)
     }
 
-    /// Blocks stores to mappings until the guard is dropped. See [`LockService::freeze`].
+    /// Blocks stores to mappings until the guard is dropped. See [`KernelCaches::freeze`].
     pub async fn freeze(&self) -> PageFreezeGuard<'_> {
-        let guard = PageFreezeGuard(&*self.service);
-        self.service.freeze().await;
+        let guard = PageFreezeGuard(self.service.kernel_caches());
+        self.service.kernel_caches().freeze().await;
         guard
     }
 
     /// Ends a freeze that [`PageFreezeGuard::keep`] has prolonged.
     pub fn thaw(&self) {
-        self.service.thaw();
+        self.service.kernel_caches().thaw();
     }
 }
 
 /// Stores to mappings block while this exists.
-pub struct PageFreezeGuard<'a>(&'a dyn LockService);
+pub struct PageFreezeGuard<'a>(&'a dyn KernelCaches);
 
 impl PageFreezeGuard<'_> {
     /// Keeps them blocked until [`Glocks::thaw`].
@@ -193,36 +193,20 @@ impl Drop for PageFreezeGuard<'_> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::service::{AcquireFuture, Grant, LocalLocks};
+    use futures_util::FutureExt;
+
+    use super::super::service::{Grant, LocalLocks};
+    use super::super::tests::FakeCluster;
     use super::*;
 
     fn name(number: u64) -> Name {
         Name { kind: Kind::Inode, number }
     }
 
-    /// A cluster whose grant takes one more poll to reach the operation.
-    struct SlowCluster;
-
-    impl LockService for SlowCluster {
-        fn neighbours(&self) -> Option<JournalWriters> {
-            None
-        }
-
-        fn ask_by(&self, _: Arc<DemoteQueue>) {}
-
-        fn acquire(&self, _: Name, _: Mode, _: bool) -> AcquireFuture<'_> {
-            Box::pin(async {
-                tokio::task::yield_now().await;
-                Ok(Grant::Acquired)
-            })
-        }
-
-        fn release(&self, _: Name, _: Mode) {}
-    }
-
     #[tokio::test]
     async fn a_glimpse_that_overtakes_the_grant_waits_for_the_operation() {
-        let glocks = Glocks::new(Arc::new(SlowCluster), Arc::default());
+        let acquire = |_| tokio::task::yield_now().map(|()| Ok(Grant::Acquired)).boxed();
+        let glocks = FakeCluster { is_shared: false, acquire }.glocks();
         let change = async { drop(glocks.lock(name(1), Mode::Exclusive).await.unwrap()) };
         let ((), glimpse) = futures_util::future::join(change, glocks.lock_for_glimpse(name(1))).await;
         assert!(glimpse.unwrap().is_some());

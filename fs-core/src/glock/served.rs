@@ -215,7 +215,7 @@ impl Glocks {
         let keep = if mutant!(ShippedChangeKeepsCache) { Mode::Shared } else { Mode::Unlocked };
         let mut invalidation = self.begin_invalidation(name, keep);
         loop {
-            invalidation.taken_back().await;
+            invalidation.run().await;
             let guard = if queues {
                 Some(self.lock_as(name, Mode::Exclusive, Mode::Exclusive).await?)
             } else {

@@ -2,11 +2,10 @@
 //! of its peers. In single-node mode, `LocalLocks` grants every request.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::future::Future;
 use std::ops::Range;
-use std::pin::Pin;
 use std::sync::Arc;
 
+use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
@@ -66,13 +65,13 @@ pub enum Grant {
 }
 
 /// Resolves to the outcome of a lock request.
-pub type AcquireFuture<'a> = Pin<Box<dyn Future<Output = Result<Grant, FsError>> + Send + 'a>>;
+pub type AcquireFuture<'a> = BoxFuture<'a, Result<Grant, FsError>>;
 
 /// Resolves when an action has completed.
-pub type Done<'a> = Pin<Box<dyn Future<Output = ()> + Send + 'a>>;
+pub type Done<'a> = BoxFuture<'a, ()>;
 
 /// Resolves to the holder's reply to a glimpse. `None` means that the caller must request the glock instead.
-pub type GlimpseFuture<'a> = Pin<Box<dyn Future<Output = Option<Arc<[u8]>>> + Send + 'a>>;
+pub type GlimpseFuture<'a> = BoxFuture<'a, Option<Arc<[u8]>>>;
 
 /// The nodes that may own a journal of the volume, identified as in log headers.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -85,13 +84,15 @@ pub struct JournalWriters {
 
 /// The lock manager as the filesystem uses it. It also reports the lease, and manages the kernel caches that glocks
 /// cover.
+///
+/// Only methods whose default forgoes an optimization or a detail of a message, or refuses, have one.
 pub trait LockService: Send + Sync + 'static {
     /// This node and its peers. `None` in single-node mode, in which no demote request ever arrives.
-    fn neighbours(&self) -> Option<JournalWriters>;
+    fn journal_writers(&self) -> Option<JournalWriters>;
 
     /// Sets the queue to which the service adds the demote requests and glimpses of peers. Called once, before the
     /// first lock request.
-    fn ask_by(&self, queue: Arc<DemoteQueue>);
+    fn set_demote_queue(&self, queue: Arc<DemoteQueue>);
 
     /// Requests `name` in `mode`, as a conversion if the node already holds it. Without `waits` it is a try-lock, which
     /// a conflict refuses.
@@ -104,14 +105,12 @@ pub trait LockService: Send + Sync + 'static {
     }
 
     /// The names of the other nodes that hold `name`, for messages. Empty if they cannot be determined promptly.
-    fn holder_names(&self, _name: Name) -> Pin<Box<dyn Future<Output = Vec<String>> + Send + '_>> {
+    fn holder_names(&self, _name: Name) -> BoxFuture<'_, Vec<String>> {
         Box::pin(std::future::ready(Vec::new()))
     }
 
     /// Whether a peer that sends heartbeats holds `name`. False if a failed node, or its recovery, blocks the lock.
-    fn is_held_by_live_peer(&self, _name: Name) -> Pin<Box<dyn Future<Output = bool> + Send + '_>> {
-        Box::pin(std::future::ready(true))
-    }
+    fn is_held_by_live_peer(&self, _name: Name) -> BoxFuture<'_, bool>;
 
     /// Whether a mount joins the freeze of a peer instead of failing.
     fn mounts_frozen(&self) -> bool {
@@ -119,75 +118,38 @@ pub trait LockService: Send + Sync + 'static {
     }
 
     /// Whether peers may be about to evict this node. Each change is then committed before it completes.
-    fn is_cut_off(&self) -> bool {
-        false
-    }
+    fn is_cut_off(&self) -> bool;
 
     /// Whether the lease is valid, so that none of this node's locks can have been granted to a peer.
-    fn is_lease_valid(&self) -> bool {
-        self.is_in_force()
-    }
+    fn is_lease_valid(&self) -> bool;
 
     /// Waits until the lease is valid.
     ///
     /// # Errors
     /// `Withdrawn` if it will never be renewed.
-    fn wait_for_lease(&self) -> Pin<Box<dyn Future<Output = Result<(), FsError>> + Send + '_>> {
-        self.in_force()
-    }
+    fn wait_for_lease(&self) -> BoxFuture<'_, Result<(), FsError>>;
 
-    /// Records that the kernel is about to cache a range of a file. The caller holds the inode glock `name`, and the
-    /// node holds it exclusively if the pages can be dirtied.
-    fn cache_pages(&self, name: Name, range_bytes: Range<u64>) {
-        self.lend(name, range_bytes);
-    }
-
-    /// Whether the kernel may have cached pages under `name`, which a demotion would have to invalidate.
-    fn has_cached_pages(&self, name: Name) -> bool {
-        self.is_lent(name)
-    }
-
-    /// Begins to invalidate the kernel caches under `name` that the mode `keep` does not allow.
-    fn begin_invalidation(&self, name: Name, keep: Mode) -> Box<dyn CacheInvalidation + '_> {
-        self.recall(name, keep)
-    }
-
-    /// Writes back the kernel's dirty pages, and blocks stores to mappings until [`LockService::thaw`].
-    fn freeze(&self) -> Done<'_> {
-        Box::pin(std::future::ready(()))
-    }
-
-    /// Allows stores to mappings again.
-    fn thaw(&self) {}
+    /// The kernel caches that the glocks cover.
+    fn kernel_caches(&self) -> &dyn KernelCaches;
 
     /// Demotes the glock: converts the lock down to `keep`, or unlocks it. The caller has already written back the
-    /// blocks that it protects.
-    fn release(&self, name: Name, keep: Mode);
+    /// blocks that it protects. The nodes that get the lock directly from this one may receive `payload`.
+    fn demote(&self, name: Name, keep: Mode, payload: Option<&[u8]>);
 
     /// Keeps versions of lunfs without directory quotas from using the volume, or admits them again.
     ///
     /// # Errors
     /// `NotMountable` names the members that run such a version.
-    fn require_directory_quotas(
-        &self,
-        _is_required: bool,
-    ) -> Pin<Box<dyn Future<Output = Result<(), FsError>> + Send + '_>> {
-        Box::pin(std::future::ready(Ok(())))
-    }
+    fn require_directory_quotas(&self, is_required: bool) -> BoxFuture<'_, Result<(), FsError>>;
 
     /// Whether the service knows the glocks of [`Name::as_deferred`].
     fn has_deferred_mode(&self) -> bool {
         false
     }
 
-    /// Whether every node can receive a payload.
+    /// Whether a demotion can pass a payload now.
     fn carries_payloads(&self) -> bool {
         false
-    }
-
-    /// As [`LockService::release`]. The nodes that get the lock directly from this one may receive the payload.
-    fn demote_with_payload(&self, name: Name, keep: Mode, _payload: Option<&[u8]>) {
-        self.release(name, keep);
     }
 
     /// The payload of the grant that [`LockService::acquire`] has just returned.
@@ -203,31 +165,49 @@ pub trait LockService: Send + Sync + 'static {
     /// Waits until the backlog of messages to peers is short. A caller that demotes many glocks that no peer has
     /// requested paces itself with this.
     fn wait_for_send_backlog(&self) -> Done<'_> {
-        self.room()
+        Box::pin(std::future::ready(()))
     }
+}
 
-    // Released names. The methods above call these by default, so that an older implementation still works.
-    fn is_in_force(&self) -> bool {
-        true
-    }
+/// The kernel's caches of pages, attributes and dentries, as far as glocks cover them.
+pub trait KernelCaches: Send + Sync {
+    /// Records that the kernel is about to cache a range of a file. The caller holds the inode glock `name`, and the
+    /// node holds it exclusively if the pages can be dirtied.
+    fn cache_pages(&self, name: Name, range_bytes: Range<u64>);
 
-    fn in_force(&self) -> Pin<Box<dyn Future<Output = Result<(), FsError>> + Send + '_>> {
-        Box::pin(std::future::ready(Ok(())))
-    }
+    /// Whether the kernel may have cached pages under `name`, which a demotion would have to invalidate.
+    fn has_cached_pages(&self, name: Name) -> bool;
 
-    fn lend(&self, _name: Name, _range_bytes: Range<u64>) {}
+    /// Begins to invalidate the kernel caches under `name` that the mode `keep` does not allow.
+    fn begin_invalidation(&self, name: Name, keep: Mode) -> Box<dyn CacheInvalidation + '_>;
 
-    fn is_lent(&self, _name: Name) -> bool {
+    /// Writes back the kernel's dirty pages, and blocks stores to mappings until [`KernelCaches::thaw`].
+    fn freeze(&self) -> Done<'_>;
+
+    /// Allows stores to mappings again.
+    fn thaw(&self);
+}
+
+/// For a host whose caches no demotion or freeze has to reach.
+#[derive(Debug, Clone, Copy)]
+pub struct NoKernelCaches;
+
+impl KernelCaches for NoKernelCaches {
+    fn cache_pages(&self, _: Name, _: Range<u64>) {}
+
+    fn has_cached_pages(&self, _: Name) -> bool {
         false
     }
 
-    fn recall(&self, _name: Name, _keep: Mode) -> Box<dyn CacheInvalidation + '_> {
+    fn begin_invalidation(&self, _: Name, _: Mode) -> Box<dyn CacheInvalidation + '_> {
         Box::new(NoInvalidation)
     }
 
-    fn room(&self) -> Done<'_> {
+    fn freeze(&self) -> Done<'_> {
         Box::pin(std::future::ready(()))
     }
+
+    fn thaw(&self) {}
 }
 
 /// An invalidation of the kernel caches under one glock. Until it is dropped, the kernel may cache nothing new that the
@@ -235,7 +215,7 @@ pub trait LockService: Send + Sync + 'static {
 pub trait CacheInvalidation: Send {
     /// Performs the invalidation, and resolves when the kernel has written back and dropped the cached data. It may
     /// have to wait for operations of this node.
-    fn taken_back(&mut self) -> Done<'_>;
+    fn run(&mut self) -> Done<'_>;
 
     /// Whether the caches are still invalid. An operation that was already running may have filled them again.
     fn is_complete(&self) -> bool;
@@ -246,7 +226,7 @@ pub trait CacheInvalidation: Send {
 pub struct NoInvalidation;
 
 impl CacheInvalidation for NoInvalidation {
-    fn taken_back(&mut self) -> Done<'_> {
+    fn run(&mut self) -> Done<'_> {
         Box::pin(std::future::ready(()))
     }
 
@@ -511,17 +491,41 @@ impl std::fmt::Debug for GlimpseRequest {
 pub struct LocalLocks;
 
 impl LockService for LocalLocks {
-    fn neighbours(&self) -> Option<JournalWriters> {
+    fn journal_writers(&self) -> Option<JournalWriters> {
         None
     }
 
-    fn ask_by(&self, _: Arc<DemoteQueue>) {}
+    fn set_demote_queue(&self, _: Arc<DemoteQueue>) {}
 
     fn acquire(&self, _: Name, _: Mode, _: bool) -> AcquireFuture<'_> {
         Box::pin(std::future::ready(Ok(Grant::Converted)))
     }
 
-    fn release(&self, _: Name, _: Mode) {}
+    fn demote(&self, _: Name, _: Mode, _: Option<&[u8]>) {}
+
+    fn is_held_by_live_peer(&self, _: Name) -> BoxFuture<'_, bool> {
+        Box::pin(std::future::ready(true))
+    }
+
+    fn is_cut_off(&self) -> bool {
+        false
+    }
+
+    fn is_lease_valid(&self) -> bool {
+        true
+    }
+
+    fn wait_for_lease(&self) -> BoxFuture<'_, Result<(), FsError>> {
+        Box::pin(std::future::ready(Ok(())))
+    }
+
+    fn kernel_caches(&self) -> &dyn KernelCaches {
+        &NoKernelCaches
+    }
+
+    fn require_directory_quotas(&self, _: bool) -> BoxFuture<'_, Result<(), FsError>> {
+        Box::pin(std::future::ready(Ok(())))
+    }
 }
 
 #[cfg(test)]

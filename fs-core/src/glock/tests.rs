@@ -1,7 +1,10 @@
 //! Unit tests of the glock table.
 
-use super::service::{AcquireFuture, JournalWriters, LocalLocks};
+use futures_util::future::BoxFuture;
+
+use super::service::{AcquireFuture, JournalWriters, KernelCaches, LocalLocks, NoKernelCaches};
 use super::*;
+use crate::format::log::Writer;
 
 fn name(number: u64) -> Name {
     Name { kind: Kind::Inode, number }
@@ -11,21 +14,59 @@ fn local() -> Glocks {
     Glocks::new(Arc::new(LocalLocks), Arc::default())
 }
 
-/// A cluster whose peers never demote: requests wait indefinitely, and try-locks are refused.
-struct BlockingCluster;
+/// A cluster that answers each request with `acquire`, whose argument says whether the request may wait.
+pub(super) struct FakeCluster {
+    pub(super) is_shared: bool,
+    pub(super) acquire: fn(bool) -> AcquireFuture<'static>,
+}
 
-impl LockService for BlockingCluster {
-    fn neighbours(&self) -> Option<JournalWriters> {
-        None
+impl FakeCluster {
+    pub(super) fn glocks(self) -> Glocks {
+        Glocks::new(Arc::new(self), Arc::default())
+    }
+}
+
+impl LockService for FakeCluster {
+    fn journal_writers(&self) -> Option<JournalWriters> {
+        self.is_shared.then(|| JournalWriters { me: Writer::SINGLE_NODE, others: [].into() })
     }
 
-    fn ask_by(&self, _: Arc<DemoteQueue>) {}
+    fn set_demote_queue(&self, _: Arc<DemoteQueue>) {}
 
-    fn acquire(&self, _: Name, _: Mode, may_wait: bool) -> AcquireFuture<'_> {
-        if may_wait { Box::pin(std::future::pending()) } else { Box::pin(std::future::ready(Ok(Grant::Refused))) }
+    fn acquire(&self, _: Name, _: Mode, waits: bool) -> AcquireFuture<'_> {
+        (self.acquire)(waits)
     }
 
-    fn release(&self, _: Name, _: Mode) {}
+    fn demote(&self, _: Name, _: Mode, _: Option<&[u8]>) {}
+
+    fn is_held_by_live_peer(&self, _: Name) -> BoxFuture<'_, bool> {
+        Box::pin(std::future::ready(true))
+    }
+
+    fn is_cut_off(&self) -> bool {
+        false
+    }
+
+    fn is_lease_valid(&self) -> bool {
+        true
+    }
+
+    fn wait_for_lease(&self) -> BoxFuture<'_, Result<(), FsError>> {
+        Box::pin(std::future::ready(Ok(())))
+    }
+
+    fn kernel_caches(&self) -> &dyn KernelCaches {
+        &NoKernelCaches
+    }
+
+    fn require_directory_quotas(&self, _: bool) -> BoxFuture<'_, Result<(), FsError>> {
+        Box::pin(std::future::ready(Ok(())))
+    }
+}
+
+/// The answer of peers that never demote: requests wait indefinitely, and try-locks are refused.
+fn blocked(waits: bool) -> AcquireFuture<'static> {
+    if waits { Box::pin(std::future::pending()) } else { Box::pin(std::future::ready(Ok(Grant::Refused))) }
 }
 
 /// The demotion would wait for a truncation, and the truncation for the demotion.
@@ -41,7 +82,7 @@ async fn exclusive_grant_ends_the_wait_after_a_refused_conversion() {
 /// The try-locking operation may hold a glock that the peer needs before it can demote.
 #[tokio::test]
 async fn try_lock_does_not_wait_behind_a_pending_cluster_request() {
-    let glocks = Glocks::new(Arc::new(BlockingCluster), Arc::default());
+    let glocks = FakeCluster { is_shared: false, acquire: blocked }.glocks();
     let mut pending = Box::pin(glocks.lock_for_node(name(1)));
     assert!(futures_util::poll!(&mut pending).is_pending());
     let mut at_once = Box::pin(glocks.lock_for_node_at_once(name(1)));

@@ -151,7 +151,7 @@ async fn demote(volume: &Volume, request: &DemoteRequest<'_>) -> Result<(), FsEr
     };
     let lock = loop {
         // Invalidate while local operations still run, because the kernel may have to wait for one of them.
-        invalidation.taken_back().await;
+        invalidation.run().await;
         let lock = volume.glocks.lock_locally(name).await?;
         if invalidation.is_complete() || mutant!(InvalidationNotRechecked) {
             break lock;

@@ -11,6 +11,7 @@ use fs_core::types::InodeNo;
 use fs_core::types::attr::{Capabilities, InodeFlags, WriteFlags};
 use parking_lot::Mutex;
 
+use super::fake_locks::FakeLocks;
 use super::peers::Peers;
 use crate::common::{
     ForkDisk, ROOT, Rng, Step, TickingEnv, checker, mount, new_volume_of, pattern, read_whole, write_all,
@@ -113,7 +114,7 @@ impl Node {
         let (peers, commit_interval) = (Peers::new(), std::time::Duration::from_millis(20));
         let options = MountOptions { cache_bytes: 512 << 20, commit_interval, ..MountOptions::default() };
         let env = Arc::new(TickingEnv::default());
-        let fs = Fs::mount_with(disk.clone(), options, env, Arc::<Peers>::clone(&peers)).await.unwrap();
+        let fs = Fs::mount_with(disk.clone(), options, env, peers.service()).await.unwrap();
         tokio::spawn(Arc::clone(&fs).share());
         Self { fs, disk, peers }
     }

@@ -10,6 +10,7 @@ use fs_core::types::env::Env;
 use futures_util::future::{BoxFuture, join_all};
 use parking_lot::Mutex;
 
+use super::fake_locks::FakeLocks;
 use super::peers::Peers;
 use crate::common::{ForkDisk, ROOT, volume_of_groups, write_all};
 
@@ -59,7 +60,7 @@ async fn yield_times(steps: u128) {
 #[tokio::test]
 async fn threads_that_sync_in_a_loop_need_one_commit_per_round() {
     let disk = Arc::new(SlowDisk(volume_of_groups(4).await, Mutex::default()));
-    let fs = Fs::mount_with(disk.clone(), MountOptions::default(), disk, Peers::new()).await.unwrap();
+    let fs = Fs::mount_with(disk.clone(), MountOptions::default(), disk, Peers::new().service()).await.unwrap();
     let append = async |thread: u8| {
         let ino = fs.mknod(fs.root(), &[b'a' + thread], 0o100_644, (0, 0), ROOT).await.unwrap().ino;
         for round in 0..50 {

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use fs_core::format::block_size::BlockSize;
 use fs_core::format::log::Writer;
 use fs_core::fs::{Fs, MountOptions};
-use fs_core::glock::service::{AcquireFuture, DemoteQueue, Grant, JournalWriters, Kind, LockService, Mode, Name};
+use fs_core::glock::service::{AcquireFuture, Grant, JournalWriters, Kind, Mode, Name};
 use fs_core::mount::dead::Journals;
 use fs_core::mount::{self, counts};
 use fs_core::ops::journals::{self, When};
@@ -15,6 +15,7 @@ use fs_core::types::attr::{Caller, Timestamp};
 use fs_core::volume::Volume;
 use parking_lot::Mutex;
 
+use super::fake_locks::FakeLocks;
 use crate::common::{ForkDisk, Step, TickingEnv, checker, new_volume_of};
 
 /// The lock manager of all nodes. It arbitrates only the glocks of journals, so one node at a time may write.
@@ -30,13 +31,11 @@ struct Locks {
     held: Mutex<BTreeSet<Name>>,
 }
 
-impl LockService for Locks {
-    fn neighbours(&self) -> Option<JournalWriters> {
+impl FakeLocks for Locks {
+    fn journal_writers(&self) -> Option<JournalWriters> {
         let peers = self.cluster.lock().members.iter().copied().filter(|node| *node != self.me).collect();
         Some(JournalWriters { me: self.me, others: peers })
     }
-
-    fn ask_by(&self, _: Arc<DemoteQueue>) {}
 
     fn acquire(&self, name: Name, _: Mode, _: bool) -> AcquireFuture<'_> {
         let is_refused =
@@ -49,7 +48,7 @@ impl LockService for Locks {
         Box::pin(std::future::ready(Ok(grant)))
     }
 
-    fn release(&self, name: Name, keep: Mode) {
+    fn demote(&self, name: Name, keep: Mode, _: Option<&[u8]>) {
         if keep == Mode::Unlocked && self.held.lock().remove(&name) {
             self.cluster.lock().journals.remove(&name);
         }
@@ -81,7 +80,7 @@ impl Nodes {
 
     async fn join(&self, slot: u32, read_only: bool) -> Volume {
         let env = Arc::new(TickingEnv::default());
-        mount::mount(self.disk.clone(), options(read_only), env, self.admit(slot)).await.unwrap()
+        mount::mount(self.disk.clone(), options(read_only), env, self.admit(slot).service()).await.unwrap()
     }
 
     fn remove(&self, slot: u32) {
@@ -93,7 +92,7 @@ impl Nodes {
     /// A node joins, creates three files of user 7, fails and is recovered.
     async fn fail_one(&self) {
         let env = Arc::new(TickingEnv::default());
-        let fs = Fs::mount_with(self.disk.clone(), options(false), env, self.admit(9)).await.unwrap();
+        let fs = Fs::mount_with(self.disk.clone(), options(false), env, self.admit(9).service()).await.unwrap();
         for name in [b"a", b"b", b"c"] {
             let file = fs.mknod(fs.root(), name, 0o100_644, (0, 0), Caller { uid: 7, gid: 7, umask: 0 }).await.unwrap();
             fs.fsync(file.ino).await.unwrap();

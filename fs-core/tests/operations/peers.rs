@@ -10,13 +10,14 @@ use fs_core::format::block_size::BlockSize;
 use fs_core::format::log::Writer;
 use fs_core::fs::{Fs, MountOptions};
 use fs_core::glock::interrupt;
-use fs_core::glock::service::{AcquireFuture, DemoteQueue, Done, Grant, JournalWriters, Kind, LockService, Mode, Name};
+use fs_core::glock::service::{AcquireFuture, DemoteQueue, Done, Grant, JournalWriters, Kind, Mode, Name};
 use fs_core::quota::{QuotaId, QuotaMode, SetQuota};
 use fs_core::types::attr::{Capabilities, RenameMode, WriteFlags};
 use futures_util::future::{Either, select};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
+use super::fake_locks::FakeLocks;
 use crate::common::{
     ForkDisk, Maker, ROOT, Step, TickingEnv, close, mount, new_volume, pattern, read_whole, write_all,
 };
@@ -67,12 +68,12 @@ impl Peers {
     }
 }
 
-impl LockService for Peers {
-    fn neighbours(&self) -> Option<JournalWriters> {
+impl FakeLocks for Peers {
+    fn journal_writers(&self) -> Option<JournalWriters> {
         Some(JournalWriters { me: Writer { slot: 0, generation: 1 }, others: [].into() })
     }
 
-    fn ask_by(&self, demote_queue: Arc<DemoteQueue>) {
+    fn set_demote_queue(&self, demote_queue: Arc<DemoteQueue>) {
         self.demote_queue.set(demote_queue).unwrap();
     }
 
@@ -92,7 +93,10 @@ impl LockService for Peers {
         })
     }
 
-    fn release(&self, name: Name, keep: Mode) {
+    fn demote(&self, name: Name, keep: Mode, payload: Option<&[u8]>) {
+        if let Some(payload) = payload {
+            self.payloads.get().unwrap().lock().insert(name, payload.into());
+        }
         let mut held = self.held.lock();
         if keep == Mode::Unlocked {
             held.remove(&name);
@@ -103,13 +107,6 @@ impl LockService for Peers {
 
     fn carries_payloads(&self) -> bool {
         self.payloads.get().is_some()
-    }
-
-    fn demote_with_payload(&self, name: Name, keep: Mode, payload: Option<&[u8]>) {
-        if let Some(payload) = payload {
-            self.payloads.get().unwrap().lock().insert(name, payload.into());
-        }
-        self.release(name, keep);
     }
 
     fn take_payload(&self, name: Name) -> Option<Arc<[u8]>> {
@@ -123,8 +120,7 @@ impl LockService for Peers {
 
 async fn mount_shared(peers: &Arc<Peers>, disk: &Arc<ForkDisk>, commit_interval: Duration) -> Arc<Fs> {
     let options = MountOptions { cache_bytes: 4 << 20, commit_interval, ..MountOptions::default() };
-    let locks = Arc::<Peers>::clone(peers);
-    let fs = Fs::mount_with(disk.clone(), options, Arc::new(TickingEnv::default()), locks).await.unwrap();
+    let fs = Fs::mount_with(disk.clone(), options, Arc::new(TickingEnv::default()), peers.service()).await.unwrap();
     tokio::spawn(Arc::clone(&fs).share());
     tokio::spawn(Arc::clone(&fs).background());
     fs
@@ -189,7 +185,7 @@ async fn the_glocks_that_serialize_changes_of_directory_quotas_are_demoted_witho
     let disk = Arc::new(new_volume(Maker::Lunfs, BlockSize::MAX).await);
     let peers = Peers::new();
     let options = MountOptions { quota: QuotaMode::On, ..MountOptions::default() };
-    let fs = Fs::mount_with(disk.clone(), options, Arc::new(TickingEnv::default()), peers.clone()).await.unwrap();
+    let fs = Fs::mount_with(disk.clone(), options, Arc::new(TickingEnv::default()), peers.service()).await.unwrap();
     tokio::spawn(Arc::clone(&fs).share());
     let top = fs.mkdir(fs.root(), b"top", 0o755, ROOT).await.unwrap().ino;
     let limit = SetQuota { limit_blocks: Some(100), ..SetQuota::default() };
@@ -250,14 +246,14 @@ struct LeavingPeer {
     node: Mutex<Option<Arc<Fs>>>,
 }
 
-impl LockService for LeavingPeer {
-    fn neighbours(&self) -> Option<JournalWriters> {
+impl FakeLocks for LeavingPeer {
+    fn journal_writers(&self) -> Option<JournalWriters> {
         let other = Writer { slot: 1, generation: 1 };
         Some(JournalWriters { me: Writer { slot: 0, generation: 1 }, others: [other].into() })
     }
 
-    fn ask_by(&self, demote_queue: Arc<DemoteQueue>) {
-        self.rest.ask_by(demote_queue);
+    fn set_demote_queue(&self, demote_queue: Arc<DemoteQueue>) {
+        self.rest.set_demote_queue(demote_queue);
     }
 
     fn acquire(&self, name: Name, mode: Mode, waits: bool) -> AcquireFuture<'_> {
@@ -274,8 +270,8 @@ impl LockService for LeavingPeer {
         })
     }
 
-    fn release(&self, name: Name, keep: Mode) {
-        self.rest.release(name, keep);
+    fn demote(&self, name: Name, keep: Mode, payload: Option<&[u8]>) {
+        FakeLocks::demote(&*self.rest, name, keep, payload);
     }
 }
 
@@ -288,7 +284,7 @@ async fn mount_that_takes_a_just_closed_journal_loses_nothing() {
     let leaves = mount(disk.clone(), 4 << 20, false).await.unwrap();
     let locks = Arc::new(LeavingPeer { rest: Peers::new(), node: Mutex::new(Some(leaves)) });
     let options = MountOptions { cache_bytes: 4 << 20, ..MountOptions::default() };
-    let fs = Fs::mount_with(disk.clone(), options, Arc::new(TickingEnv::default()), locks).await.unwrap();
+    let fs = Fs::mount_with(disk.clone(), options, Arc::new(TickingEnv::default()), locks.service()).await.unwrap();
     let kept = fs.mknod(fs.root(), b"kept", 0o100_644, (0, 0), ROOT).await.unwrap().ino;
     fs.fsync(kept).await.unwrap();
 

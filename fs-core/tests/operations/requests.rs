@@ -10,6 +10,7 @@ use fs_core::types::attr::{Attr, DirEntry, SetAttr, SetXattr, WriteFlags};
 use futures_util::StreamExt;
 use test_kit::disk::YieldingDisk;
 
+use super::fake_locks::FakeLocks;
 use super::peers::Peers;
 use crate::common::{ForkDisk, ROOT, TickingEnv, close, mount, pattern, volume_of_groups, write_all};
 
@@ -36,7 +37,7 @@ pub(crate) async fn remount(fs: Arc<Fs>, disk: Arc<ForkDisk>) -> (Arc<Fs>, Arc<F
     close(fs, &disk, "files").await;
     let (device, peers) = (Arc::new(YieldingDisk(Arc::clone(&disk))), Peers::new());
     let env = Arc::new(TickingEnv::default());
-    let fs = Fs::mount_with(device, MountOptions::default(), env, Arc::<Peers>::clone(&peers)).await.unwrap();
+    let fs = Fs::mount_with(device, MountOptions::default(), env, peers.service()).await.unwrap();
     tokio::spawn(Arc::clone(&fs).share());
     tokio::spawn(Arc::clone(&fs).background());
     // The first background work reads too.

@@ -9,11 +9,12 @@ use std::time::{Duration, Instant};
 use fs_core::format::block_size::BlockSize;
 use fs_core::format::log::Writer;
 use fs_core::fs::{Fs, MountOptions};
-use fs_core::glock::service::{AcquireFuture, DemoteQueue, Grant, JournalWriters, Kind, LockService, Mode, Name};
+use fs_core::glock::service::{AcquireFuture, Grant, JournalWriters, Kind, Mode, Name};
 use fs_core::types::addr::InodeNo;
 use fs_core::types::attr::{Attr, DirEntry, SetAttr};
 use parking_lot::Mutex;
 
+use super::fake_locks::FakeLocks;
 use crate::common::{ForkDisk, ROOT, Step, TickingEnv, mount, new_volume_of};
 
 const FILES: u64 = 20_000;
@@ -27,12 +28,10 @@ struct CountingLocks {
     held: Mutex<HashSet<Name>>,
 }
 
-impl LockService for CountingLocks {
-    fn neighbours(&self) -> Option<JournalWriters> {
+impl FakeLocks for CountingLocks {
+    fn journal_writers(&self) -> Option<JournalWriters> {
         Some(JournalWriters { me: Writer { slot: 0, generation: 1 }, others: [].into() })
     }
-
-    fn ask_by(&self, _: Arc<DemoteQueue>) {}
 
     fn acquire(&self, name: Name, _: Mode, _: bool) -> AcquireFuture<'_> {
         self.requests.fetch_add(u64::from(name.kind == Kind::Inode), Ordering::Relaxed);
@@ -40,7 +39,7 @@ impl LockService for CountingLocks {
         Box::pin(std::future::ready(Ok(if is_new { Grant::Acquired } else { Grant::Converted })))
     }
 
-    fn release(&self, name: Name, keep: Mode) {
+    fn demote(&self, name: Name, keep: Mode, _: Option<&[u8]>) {
         if keep == Mode::Unlocked {
             self.held.lock().remove(&name);
         }
@@ -65,7 +64,7 @@ impl Node {
         let (options, locks) =
             (MountOptions { cache_bytes, ..MountOptions::default() }, Arc::<CountingLocks>::default());
         let env = Arc::new(TickingEnv::default());
-        let fs = Fs::mount_with(disk.clone(), options, env, locks.clone()).await.unwrap();
+        let fs = Fs::mount_with(disk.clone(), options, env, locks.service()).await.unwrap();
         tokio::spawn(Arc::clone(&fs).share());
         Self { fs, disk, locks }
     }

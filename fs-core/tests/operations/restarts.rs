@@ -6,16 +6,15 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use fs_core::error::FsError;
 use fs_core::fs::{Fs, MountOptions};
 use fs_core::glock::Glocks;
-use fs_core::glock::service::{AcquireFuture, DemoteQueue, Grant, JournalWriters, Kind, LockService, Mode, Name};
+use fs_core::glock::service::{AcquireFuture, DemoteQueue, Grant, JournalWriters, Kind, Mode, Name};
 use fs_core::ops::handle::Orphan;
 use fs_core::quota::QuotaMode;
 use fs_core::types::attr::{Allocation, SetAttr};
-use futures_util::future::BoxFuture;
 use futures_util::poll;
 
+use super::fake_locks::FakeLocks;
 use super::peers::Peers;
 use crate::common::{ForkDisk, ROOT, Step, TickingEnv, close, volume_of_groups};
 
@@ -39,13 +38,13 @@ impl BusyPeers {
     }
 }
 
-impl LockService for BusyPeers {
-    fn neighbours(&self) -> Option<JournalWriters> {
-        self.rest.neighbours()
+impl FakeLocks for BusyPeers {
+    fn journal_writers(&self) -> Option<JournalWriters> {
+        self.rest.journal_writers()
     }
 
-    fn ask_by(&self, demote_queue: Arc<DemoteQueue>) {
-        self.rest.ask_by(demote_queue);
+    fn set_demote_queue(&self, demote_queue: Arc<DemoteQueue>) {
+        self.rest.set_demote_queue(demote_queue);
     }
 
     fn acquire(&self, name: Name, mode: Mode, waits: bool) -> AcquireFuture<'_> {
@@ -64,16 +63,12 @@ impl LockService for BusyPeers {
         })
     }
 
-    fn release(&self, name: Name, keep: Mode) {
-        self.rest.release(name, keep);
+    fn demote(&self, name: Name, keep: Mode, payload: Option<&[u8]>) {
+        FakeLocks::demote(&*self.rest, name, keep, payload);
     }
 
     fn is_lease_valid(&self) -> bool {
         self.has_lease.load(Ordering::SeqCst)
-    }
-
-    fn wait_for_lease(&self) -> BoxFuture<'_, Result<(), FsError>> {
-        Box::pin(std::future::ready(Err(FsError::Interrupted)))
     }
 }
 
@@ -86,7 +81,7 @@ async fn mount(quota: QuotaMode) -> (Arc<Fs>, Arc<BusyPeers>, Arc<ForkDisk>) {
         requests: AtomicUsize::new(0),
     });
     let options = MountOptions { quota, ..MountOptions::default() };
-    let fs = Fs::mount_with(disk.clone(), options, Arc::new(TickingEnv::default()), peers.clone()).await.unwrap();
+    let fs = Fs::mount_with(disk.clone(), options, Arc::new(TickingEnv::default()), peers.service()).await.unwrap();
     tokio::spawn(Arc::clone(&fs).share());
     tokio::spawn(Arc::clone(&fs).background());
     (fs, peers, disk)
@@ -132,26 +127,24 @@ struct ConvertingPeer {
     is_held: AtomicBool,
 }
 
-impl LockService for ConvertingPeer {
-    fn neighbours(&self) -> Option<JournalWriters> {
-        Peers::new().neighbours()
+impl FakeLocks for ConvertingPeer {
+    fn journal_writers(&self) -> Option<JournalWriters> {
+        Peers::new().journal_writers()
     }
-
-    fn ask_by(&self, _: Arc<DemoteQueue>) {}
 
     fn acquire(&self, _: Name, _: Mode, _: bool) -> AcquireFuture<'_> {
         let is_conversion = self.is_held.swap(true, Ordering::SeqCst);
         Box::pin(std::future::ready(Ok(if is_conversion { Grant::Refused } else { Grant::Acquired })))
     }
 
-    fn release(&self, _: Name, keep: Mode) {
+    fn demote(&self, _: Name, keep: Mode, _: Option<&[u8]>) {
         self.is_held.store(keep != Mode::Unlocked, Ordering::SeqCst);
     }
 }
 
 #[tokio::test]
 async fn a_reader_that_overtakes_a_refused_writer_does_not_get_it_refused_again() {
-    let glocks = Glocks::new(Arc::new(ConvertingPeer::default()), Arc::default());
+    let glocks = Glocks::new(Arc::new(ConvertingPeer::default()).service(), Arc::default());
     let name = Name { kind: Kind::Inode, number: 7 };
     drop(glocks.lock(name, Mode::Shared).await.unwrap());
     let mut writer = pin!(glocks.lock(name, Mode::Exclusive));

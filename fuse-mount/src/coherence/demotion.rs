@@ -141,7 +141,7 @@ impl Demotion<'_> {
 }
 
 impl service::CacheInvalidation for Demotion<'_> {
-    fn taken_back(&mut self) -> Done<'_> {
+    fn run(&mut self) -> Done<'_> {
         Box::pin(self.invalidate())
     }
 

@@ -282,7 +282,7 @@ impl Core {
             let gate = Arc::clone(&self.gate);
             let (done, file) = oneshot::channel();
             self.clock.spawn(async move {
-                invalidation.taken_back().await;
+                invalidation.run().await;
                 drop(done);
                 gate.wait_for_lease().await.ok();
             });

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 use std::ops::Range;
-use std::pin::{Pin, pin};
+use std::pin::pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -17,11 +17,11 @@ use fs_core::format::log::Writer;
 use fs_core::glock::calls::CallChannel;
 use fs_core::glock::interrupt;
 use fs_core::glock::service::{
-    AcquireFuture, CacheInvalidation, DemoteQueue, Done, GlimpseFuture, GlimpseRequest, Grant, JournalWriters, Kind,
-    LockService, Mode, Name, NoInvalidation,
+    AcquireFuture, CacheInvalidation, DemoteQueue, Done, GlimpseFuture, GlimpseRequest, Grant, JournalWriters,
+    KernelCaches, Kind, LockService, Mode, Name, NoInvalidation,
 };
 use fs_core::types::fast::{HashMap, make_room, shrink};
-use futures_util::future::join_all;
+use futures_util::future::{BoxFuture, join_all};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
@@ -361,11 +361,11 @@ fn log_as_withdrawn(error: Misuse) -> FsError {
 }
 
 impl LockService for ClusterLocks {
-    fn neighbours(&self) -> Option<JournalWriters> {
+    fn journal_writers(&self) -> Option<JournalWriters> {
         self.table.lock().writers.clone()
     }
 
-    fn ask_by(&self, demote_queue: Arc<DemoteQueue>) {
+    fn set_demote_queue(&self, demote_queue: Arc<DemoteQueue>) {
         self.demote_queue.set(demote_queue).ok();
     }
 
@@ -392,11 +392,11 @@ impl LockService for ClusterLocks {
         Box::pin(async move { self.glimpses.lvb(&self.member().ok()?, name).await })
     }
 
-    fn holder_names(&self, name: Name) -> Pin<Box<dyn Future<Output = Vec<String>> + Send + '_>> {
+    fn holder_names(&self, name: Name) -> BoxFuture<'_, Vec<String>> {
         Box::pin(self.names_of_holders(name))
     }
 
-    fn is_held_by_live_peer(&self, name: Name) -> Pin<Box<dyn Future<Output = bool> + Send + '_>> {
+    fn is_held_by_live_peer(&self, name: Name) -> BoxFuture<'_, bool> {
         Box::pin(async move {
             let holders = self.holders(name).await;
             let Ok(member) = self.member() else { return false };
@@ -417,10 +417,59 @@ impl LockService for ClusterLocks {
         self.gate.is_open()
     }
 
-    fn wait_for_lease(&self) -> Pin<Box<dyn Future<Output = Result<(), FsError>> + Send + '_>> {
+    fn wait_for_lease(&self) -> BoxFuture<'_, Result<(), FsError>> {
         Box::pin(async move { self.gate.wait_for_lease().await.map_err(|_| FsError::Withdrawn) })
     }
 
+    fn kernel_caches(&self) -> &dyn KernelCaches {
+        self
+    }
+
+    fn has_deferred_mode(&self) -> bool {
+        true
+    }
+
+    fn calls(&self) -> Option<&dyn CallChannel> {
+        Some(self)
+    }
+
+    fn carries_payloads(&self) -> bool {
+        self.member().is_ok_and(|member| member.inspect(|node| node.locks().is_some_and(dlm::Lockspace::is_settled)))
+    }
+
+    fn take_payload(&self, name: Name) -> Option<Arc<[u8]>> {
+        let lock = self.table.lock().held.get(&name)?.lock;
+        self.member().ok()?.take_payload(lock).map(Payload::into_bytes)
+    }
+
+    fn require_directory_quotas(&self, is_required: bool) -> BoxFuture<'_, Result<(), FsError>> {
+        area_version::require_directory_quotas(self.cluster_handle.get(), is_required)
+    }
+
+    fn demote(&self, name: Name, keep: Mode, payload: Option<&[u8]>) {
+        let payload = payload.and_then(Payload::new);
+        tracing::trace!(lock = %name, %keep, "lock demoted");
+        let lacks_lvb = self.table.lock().held.get_mut(&name).is_some_and(|it| std::mem::take(&mut it.lacks_lvb));
+        let watcher =
+            self.member().ok().filter(|_| name.kind == Kind::Inode && self.frontend.has_file_lock(name.number));
+        let value = watcher.map(|member| self.lvb_watch.watch(&member, name.number)).filter(|_| lacks_lvb);
+        let Some(mode) = bridge::mode(keep) else { return self.unlock(name, value, payload) };
+        let lock = self.table.lock().held.get(&name).map(|held| held.lock);
+        if let Some(lock) = lock {
+            self.submit(dlm::Input::Convert { lock, mode, flags: RequestFlags::default(), value, payload });
+        }
+    }
+
+    fn wait_for_send_backlog(&self) -> Done<'_> {
+        Box::pin(async {
+            if let Ok(member) = self.member() {
+                member.wait_for_backlog().await;
+            }
+        })
+    }
+}
+
+impl KernelCaches for ClusterLocks {
     fn cache_pages(&self, name: Name, range_bytes: Range<u64>) {
         self.frontend.cache_pages(name.number, range_bytes);
     }
@@ -446,80 +495,5 @@ impl LockService for ClusterLocks {
 
     fn thaw(&self) {
         self.frontend.thaw();
-    }
-
-    fn has_deferred_mode(&self) -> bool {
-        true
-    }
-
-    fn calls(&self) -> Option<&dyn CallChannel> {
-        Some(self)
-    }
-
-    fn carries_payloads(&self) -> bool {
-        self.member().is_ok_and(|member| member.inspect(|node| node.locks().is_some_and(dlm::Lockspace::is_settled)))
-    }
-
-    fn take_payload(&self, name: Name) -> Option<Arc<[u8]>> {
-        let lock = self.table.lock().held.get(&name)?.lock;
-        self.member().ok()?.take_payload(lock).map(Payload::into_bytes)
-    }
-
-    fn require_directory_quotas(
-        &self,
-        is_required: bool,
-    ) -> Pin<Box<dyn Future<Output = Result<(), FsError>> + Send + '_>> {
-        area_version::require_directory_quotas(self.cluster_handle.get(), is_required)
-    }
-
-    fn release(&self, name: Name, keep: Mode) {
-        self.demote_with_payload(name, keep, None);
-    }
-
-    fn demote_with_payload(&self, name: Name, keep: Mode, payload: Option<&[u8]>) {
-        let payload = payload.and_then(Payload::new);
-        tracing::trace!(lock = %name, %keep, "lock demoted");
-        let lacks_lvb = self.table.lock().held.get_mut(&name).is_some_and(|it| std::mem::take(&mut it.lacks_lvb));
-        let watcher =
-            self.member().ok().filter(|_| name.kind == Kind::Inode && self.frontend.has_file_lock(name.number));
-        let value = watcher.map(|member| self.lvb_watch.watch(&member, name.number)).filter(|_| lacks_lvb);
-        let Some(mode) = bridge::mode(keep) else { return self.unlock(name, value, payload) };
-        let lock = self.table.lock().held.get(&name).map(|held| held.lock);
-        if let Some(lock) = lock {
-            self.submit(dlm::Input::Convert { lock, mode, flags: RequestFlags::default(), value, payload });
-        }
-    }
-
-    fn wait_for_send_backlog(&self) -> Done<'_> {
-        Box::pin(async {
-            if let Ok(member) = self.member() {
-                member.wait_for_backlog().await;
-            }
-        })
-    }
-
-    // For callers that use the released names.
-    fn is_in_force(&self) -> bool {
-        self.is_lease_valid()
-    }
-
-    fn in_force(&self) -> Pin<Box<dyn Future<Output = Result<(), FsError>> + Send + '_>> {
-        self.wait_for_lease()
-    }
-
-    fn lend(&self, name: Name, range_bytes: Range<u64>) {
-        self.cache_pages(name, range_bytes);
-    }
-
-    fn is_lent(&self, name: Name) -> bool {
-        self.has_cached_pages(name)
-    }
-
-    fn recall(&self, name: Name, keep: Mode) -> Box<dyn CacheInvalidation + '_> {
-        self.begin_invalidation(name, keep)
-    }
-
-    fn room(&self) -> Done<'_> {
-        self.wait_for_send_backlog()
     }
 }

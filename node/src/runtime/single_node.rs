@@ -1,12 +1,13 @@
 //! The lock service of single-node mode. It grants every glock locally, so the kernel can cache everything without a
 //! timeout. The glocks and the caches are valid only while the lease keeps other nodes off the volume.
 
-use std::future::Future;
-use std::pin::Pin;
 use std::sync::Arc;
 
 use fs_core::error::FsError;
-use fs_core::glock::service::{AcquireFuture, DemoteQueue, JournalWriters, LocalLocks, LockService, Mode, Name};
+use fs_core::glock::service::{
+    AcquireFuture, DemoteQueue, JournalWriters, KernelCaches, LocalLocks, LockService, Mode, Name, NoKernelCaches,
+};
+use futures_util::future::BoxFuture;
 
 use super::area_version::{self, WeakClusterHandle};
 use super::gate::Gate;
@@ -29,43 +30,43 @@ impl SingleNodeLocks {
 }
 
 impl LockService for SingleNodeLocks {
-    fn neighbours(&self) -> Option<JournalWriters> {
-        LocalLocks.neighbours()
+    fn journal_writers(&self) -> Option<JournalWriters> {
+        LocalLocks.journal_writers()
     }
 
-    fn ask_by(&self, demote_queue: Arc<DemoteQueue>) {
-        LocalLocks.ask_by(demote_queue);
+    fn set_demote_queue(&self, demote_queue: Arc<DemoteQueue>) {
+        LocalLocks.set_demote_queue(demote_queue);
     }
 
     fn acquire(&self, name: Name, mode: Mode, waits: bool) -> AcquireFuture<'_> {
         LocalLocks.acquire(name, mode, waits)
     }
 
+    fn demote(&self, name: Name, keep: Mode, payload: Option<&[u8]>) {
+        LocalLocks.demote(name, keep, payload);
+    }
+
+    fn is_held_by_live_peer(&self, _: Name) -> BoxFuture<'_, bool> {
+        Box::pin(std::future::ready(true))
+    }
+
+    fn is_cut_off(&self) -> bool {
+        false
+    }
+
     fn is_lease_valid(&self) -> bool {
         self.0.is_open()
     }
 
-    fn wait_for_lease(&self) -> Pin<Box<dyn Future<Output = Result<(), FsError>> + Send + '_>> {
+    fn wait_for_lease(&self) -> BoxFuture<'_, Result<(), FsError>> {
         Box::pin(async move { self.0.wait_for_lease().await.map_err(|_| FsError::Withdrawn) })
     }
 
-    fn require_directory_quotas(
-        &self,
-        is_required: bool,
-    ) -> Pin<Box<dyn Future<Output = Result<(), FsError>> + Send + '_>> {
+    fn kernel_caches(&self) -> &dyn KernelCaches {
+        &NoKernelCaches
+    }
+
+    fn require_directory_quotas(&self, is_required: bool) -> BoxFuture<'_, Result<(), FsError>> {
         area_version::require_directory_quotas(self.1.as_deref(), is_required)
-    }
-
-    fn release(&self, name: Name, keep: Mode) {
-        LocalLocks.release(name, keep);
-    }
-
-    // For callers that use the released names.
-    fn is_in_force(&self) -> bool {
-        self.is_lease_valid()
-    }
-
-    fn in_force(&self) -> Pin<Box<dyn Future<Output = Result<(), FsError>> + Send + '_>> {
-        self.wait_for_lease()
     }
 }

@@ -225,7 +225,7 @@ struct Invalidation {
 }
 
 impl CacheInvalidation for Invalidation {
-    fn taken_back(&mut self) -> Done<'_> {
+    fn run(&mut self) -> Done<'_> {
         Box::pin(async move {
             let (sim, blocked_until) = (&self.shared.process.sim, *self.shared.blocked_until.lock());
             if sim.now() < blocked_until {
@@ -303,7 +303,7 @@ impl Frontend for Cache {
     fn drain(&self) -> Done<'_> {
         Box::pin(async {
             for number in self.with_pages() {
-                self.invalidation(number, false).taken_back().await;
+                self.invalidation(number, false).run().await;
             }
             self.invalidate_all_attributes();
         })

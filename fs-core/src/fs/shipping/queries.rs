@@ -48,7 +48,7 @@ impl Fs {
         };
         // The kernel would cache an ACL until the next invalidation.
         if reply.is_some() && name.starts_with(b"system.") {
-            self.volume.glocks.begin_invalidation(Name::inode(ino), Mode::Unlocked).taken_back().await;
+            self.volume.glocks.begin_invalidation(Name::inode(ino), Mode::Unlocked).run().await;
         }
         match reply {
             Some(Reply::Bytes(value)) => Ok(Some(value)),

@@ -273,7 +273,7 @@ impl Fs {
         let mut invalidation = glocks.begin_invalidation(name, Mode::Unlocked);
         // The kernel caches nothing, unless another operation has taken the glock meanwhile.
         if glocks.has(name, Mode::Shared) {
-            invalidation.taken_back().await;
+            invalidation.run().await;
         }
     }
 }

@@ -130,7 +130,7 @@ impl Fs {
         if shows_entries {
             // As in a demotion to shared: the reply may show a local change that the kernel has not applied yet.
             let mut invalidation = self.volume.glocks.begin_invalidation(Name::inode(ino), Mode::Shared);
-            invalidation.taken_back().await;
+            invalidation.run().await;
             if !invalidation.is_complete() {
                 return Ok(refuse("the kernel has cached more"));
             }

@@ -186,7 +186,7 @@ impl PageInvalidation {
 }
 
 impl service::CacheInvalidation for PageInvalidation {
-    fn taken_back(&mut self) -> Done<'_> {
+    fn run(&mut self) -> Done<'_> {
         if mutant!(IgnoreBlockedPages) {
             return Box::pin(async { _ = self.cache.clock.timeout(POLL, self.invalidate()).await });
         }
