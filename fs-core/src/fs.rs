@@ -72,6 +72,15 @@ impl Fs {
         self.volume.glocks.is_shared()
     }
 
+    /// Panics in a debug build if the glock table or the journal violates an invariant. For simulations: no other
+    /// thread may be running an operation.
+    pub fn check_invariants(&self) {
+        if cfg!(debug_assertions) {
+            self.volume.glocks.check_invariants();
+            self.volume.journal.check_invariants();
+        }
+    }
+
     /// Size of a block, in bytes.
     pub fn block_size_bytes(&self) -> u32 {
         self.volume.block_size().bytes_u32()

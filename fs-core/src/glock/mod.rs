@@ -33,6 +33,7 @@ mod deferred;
 pub(crate) mod delegations;
 mod hold;
 pub mod interrupt;
+mod invariants;
 mod pace;
 pub(crate) mod payload;
 mod peer_access;

@@ -373,6 +373,14 @@ impl DemoteQueue {
         }
     }
 
+    pub(super) fn check_invariants(&self) {
+        let state = self.state.lock();
+        invariant!(
+            state.idle_in_progress <= state.in_progress.len().min(BACKGROUND_DEMOTIONS_MAX),
+            "the demotions of idle glocks are miscounted, or too many"
+        );
+    }
+
     /// Adds a demote request. Two requests for the same glock merge into one, for the weaker mode.
     fn enqueue(&self, name: Name, keep: Mode, waiter: Option<oneshot::Sender<()>>) {
         let mut state = self.state.lock();

@@ -175,3 +175,13 @@ async fn idle_locks_stay_granted_up_to_a_limit() {
     }
     assert_eq!(glocks.table.lock().glocks.len(), IDLE_MAX);
 }
+
+#[cfg(debug_assertions)]
+#[tokio::test]
+#[should_panic = "is used without a grant"]
+async fn a_writer_without_a_grant_violates_an_invariant() {
+    let glocks = local();
+    let writer = glocks.lock(name(1), Mode::Exclusive).await.unwrap();
+    writer.glock.state.lock().granted = Mode::Unlocked;
+    glocks.check_invariants();
+}

@@ -125,13 +125,13 @@ impl Journal {
         blocks + self.blocks_needed(state, &Change::default()) + SLACK_BLOCKS <= self.free_blocks(state)
     }
 
-    fn free_blocks(&self, state: &State) -> usize {
+    pub(super) fn free_blocks(&self, state: &State) -> usize {
         let used = if mutant!(LogOverwritten) { 0 } else { self.map.distance(state.tail, state.next) };
         (self.map.blocks() - used) as usize
     }
 
     /// The number of log blocks that the running transaction takes with `change` in it.
-    fn blocks_needed(&self, state: &State, change: &Change) -> usize {
+    pub(super) fn blocks_needed(&self, state: &State, change: &Change) -> usize {
         let rgrp_blocks = self.rgrps.blocks_of(&change.bits);
         let fresh = |addr: &&BlockAddr| !state.running.blocks.contains_key(addr);
         let jdata_new = change

@@ -156,7 +156,9 @@ impl Runner {
     pub(crate) async fn run(&mut self, step: &Step) -> Result<Outcome, Fatal> {
         let fs = Arc::clone(&self.fs);
         let mut lookups = Lookups { fs: &fs, inos: Vec::new() };
-        match self.step(&mut lookups, step).await {
+        let result = self.step(&mut lookups, step).await;
+        fs.check_invariants();
+        match result {
             Ok(answer) => Ok(Ok(answer)),
             Err(StepError::Answer(errno)) => Ok(Err(errno)),
             Err(StepError::Fatal(error)) => Err(error),

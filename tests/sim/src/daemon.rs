@@ -90,6 +90,7 @@ pub(super) async fn mount(process: &Arc<Process>, node: &ClusterNode) -> Result<
     let mounted = node.mount(options, std::future::pending(), remounts_after).await;
     let fs = mounted.map_err(|error| check_error(process, &error))?.ok_or("the mount was interrupted")?;
     sim.count("mounts");
+    process.check_invariants_of(&fs);
     process.clock.spawn_boxed(Arc::clone(&fs).background());
     Ok(fs)
 }

@@ -37,7 +37,10 @@ pub fn current_step() -> (u64, u32) {
 pub(super) struct Executor {
     state: Mutex<State>,
     woken: Arc<Mutex<BTreeSet<u64>>>,
+    checks: Mutex<BTreeMap<Pid, Vec<Check>>>,
 }
+
+type Check = Box<dyn Fn() + Send>;
 
 struct State {
     rng: Rng,
@@ -80,7 +83,7 @@ impl Executor {
     pub(super) fn new(rng: Rng) -> Arc<Self> {
         let (tasks, timers, paused, killed) = Default::default();
         let state = State { rng, now: 0, last_id: 0, tasks, timers, paused, killed, has_dead_tasks: false, digest: 0 };
-        Arc::new(Self { state: Mutex::new(state), woken: Arc::default() })
+        Arc::new(Self { state: Mutex::new(state), woken: Arc::default(), checks: Mutex::default() })
     }
 
     pub(super) fn now(&self) -> Micros {
@@ -104,6 +107,11 @@ impl Executor {
         waker.wake_by_ref();
         state.has_dead_tasks |= state.killed.contains(&owner);
         state.tasks.insert(id, Task { owner, future, waker });
+    }
+
+    /// Calls `check` after each poll of a task of `owner`.
+    pub(super) fn check_after_steps(&self, owner: Pid, check: impl Fn() + Send + 'static) {
+        self.checks.lock().entry(owner).or_default().push(Box::new(check));
     }
 
     pub(super) fn sleep(self: &Arc<Self>, duration: Micros) -> Sleep {
@@ -142,9 +150,11 @@ impl Executor {
             if polls > POLLS_PER_INSTANT_MAX {
                 return Err(format!("livelock: process {} keeps running while no time passes", task.owner));
             }
+            let owner = task.owner;
             if task.future.as_mut().poll(&mut Context::from_waker(&task.waker)).is_pending() {
                 self.state.lock().tasks.insert(id, task);
             }
+            self.checks.lock().get(&owner).into_iter().flatten().for_each(|check| check());
         }
         Ok(())
     }

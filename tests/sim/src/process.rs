@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use cluster::area::descriptor::HostProcess;
 use cluster::id::Tick;
+use fs_core::fs::Fs;
 use fs_core::types::attr::Timestamp;
 use fs_core::types::env::Env;
 use futures_util::future::BoxFuture;
@@ -105,6 +106,18 @@ impl Process {
             is_killed: AtomicBool::new(false),
             has_power: AtomicBool::new(true),
         })
+    }
+
+    /// Checks the invariants of `fs` after each step of this process, until the disk loses data.
+    pub(super) fn check_invariants_of(&self, fs: &Arc<Fs>) {
+        let (sim, fs) = (Arc::downgrade(&self.sim), Arc::downgrade(fs));
+        self.sim.executor.check_after_steps(self.pid, move || {
+            if let (Some(sim), Some(fs)) = (sim.upgrade(), fs.upgrade())
+                && !sim.is_rolled_back.load(Ordering::Relaxed)
+            {
+                fs.check_invariants();
+            }
+        });
     }
 
     pub(super) fn is_running(&self) -> bool {

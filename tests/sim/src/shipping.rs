@@ -49,6 +49,7 @@ fn play<F: Future<Output = Verdict> + Send>(
     let sim = Simulation::of(plan, rng);
     Arc::clone(&sim).play(async move {
         let (server, requester) = (Node::mount(&sim, 0).await, Node::mount(&sim, 1).await);
+        [&server, &requester].iter().for_each(|node| node.process.check_invariants_of(&node.fs));
         script(Pair { sim, server, requester }).await.map_err(str::to_owned)
     })
 }
