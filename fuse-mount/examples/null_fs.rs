@@ -15,12 +15,12 @@ use fs_core::types::addr::InodeNo;
 use fs_core::types::attr::{
     Attr, Caller, DirEntry, FileKind, OpenFlags, RenameMode, SeekTarget, SetAttr, Timestamp, WriteFlags,
 };
-use fuse::syscall::{self, Source};
 use fuse::{
     Attributes, Entry, Errno, FuseNodeId, LookupResult, Opened, Process, Reader, Requester, Service, Session,
     StatfsReply, Transport, TransportOptions,
 };
 use mounts::mountinfo::FsType;
+use mounts::syscall::{self, Source};
 
 const FOREVER: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
 const BLOCK_BYTES: u32 = 4096;
@@ -349,7 +349,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     };
     let options = TransportOptions { transport, ..TransportOptions::default() };
     let runtime = tokio::runtime::Builder::new_multi_thread().build()?;
-    let fuse = mounts::features::open_fuse()?;
+    let fuse = support::features::open_fuse()?;
     let source = Source { kind: FsType::Fuse, device: Path::new("null"), block_bytes: 0 };
     syscall::mount(&fuse, source, &dir, rustix::mount::MountFlags::empty(), &[])?;
     let service = Arc::new(NullFs::new(&options));

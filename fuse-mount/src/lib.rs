@@ -18,6 +18,7 @@ pub mod file_locks;
 pub mod frontend;
 pub mod handlers;
 pub mod mutants;
+pub mod own_mount;
 mod previous_release;
 pub mod programs;
 pub mod takeover;

@@ -21,7 +21,6 @@ pub mod ioctl;
 mod linux;
 mod lock;
 pub mod native;
-pub mod own_mount;
 pub mod polled;
 pub mod proxy;
 pub mod quota;
@@ -29,9 +28,6 @@ pub mod requester;
 mod service;
 mod session;
 pub mod signals;
-pub mod syscall;
-
-pub use mounts::features::{FUSE_MINOR_OLDEST, supports_shared_mappings};
 
 pub use drive::SimulatedTasks;
 pub use interruption::{InFlightRequests, Interruption, RequestSummary};
@@ -274,9 +270,6 @@ pub enum Transport {
     /// The fuser library.
     Fuser,
 }
-
-/// The mount's `max_read`. Without it, a read could fill all the pages that a request may have.
-pub const READ_MAX_BYTES: u32 = 1 << 20;
 
 /// The options of a transport.
 #[derive(Debug, Clone, Copy)]

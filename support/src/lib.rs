@@ -1,5 +1,6 @@
 //! Facilities that the daemon and the commands share, and that know nothing of a volume.
 
+pub mod features;
 pub mod latency;
 pub mod log;
 pub mod proc;

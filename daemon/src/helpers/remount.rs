@@ -1,8 +1,8 @@
 //! Implements `mount -o remount`, which can change the read-only state, the atime policy and the kernel's mount flags.
 
 use control::Command;
-use fuse::syscall;
 use mounts::client::{ControlError, Daemon};
+use mounts::syscall;
 use mounts::target;
 use rustix::fs::StatVfsMountFlags;
 use rustix::io::Errno;

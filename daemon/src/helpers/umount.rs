@@ -4,10 +4,10 @@ use std::path::Path;
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
-use fuse::syscall;
 use mounts::client::Daemon;
 use mounts::connection::Connection;
 use mounts::registry::{Registered, StandbyMarker, State, awaits_daemon};
+use mounts::syscall;
 use mounts::{mountinfo, target};
 use node::error::{MountError, one_line};
 use rustix::io::Errno;

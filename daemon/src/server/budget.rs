@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use fs_core::fs::Fs;
-use fuse::own_mount::MountCall;
 use fuse::{FuseNodeId, Notifier};
+use fuse_mount::own_mount::MountCall;
 use mounts::mountinfo::FsId;
 use tokio::task::spawn_blocking;
 

@@ -11,9 +11,9 @@ use std::time::Duration;
 use block::claim::ExclusiveOpen;
 use fs_core::error::remedy;
 use fs_core::glock::service::LockService;
-use fuse::own_mount::MountCall;
 use fuse::{FuseNodeId, Notifier};
 use fuse_mount::coherence::{CacheMode, KernelCache};
+use fuse_mount::own_mount::MountCall;
 use futures_util::future::{FutureExt, OptionFuture};
 use mounts::connection;
 use mounts::mountinfo::FsId;
@@ -55,7 +55,7 @@ pub(super) fn run(request: &MountRequest, role: DaemonRole<'_>, reporter: &mut R
     if matches!(role, DaemonRole::First) {
         reporter.publish_waits(paths.device.clone(), paths.target.clone());
     }
-    let fuse = mounts::features::open_fuse().map_err(DaemonError::NoFuse)?;
+    let fuse = support::features::open_fuse().map_err(DaemonError::NoFuse)?;
     let (mut claim, device) = paths.open(&plan.options)?;
     if let DaemonRole::Successor(takeover) = role
         && let Some(exclusive) = takeover.claim.lock().take()

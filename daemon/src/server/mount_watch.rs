@@ -19,7 +19,7 @@ use std::time::Duration;
 
 use fs_core::error::{FsError, one_line};
 use fs_core::fs::Fs;
-use fuse::own_mount::MountCall;
+use fuse_mount::own_mount::MountCall;
 use mounts::mountinfo::{self, FsId, Mount};
 use support::proc;
 use tokio::io::Interest;

@@ -116,7 +116,7 @@ impl MountPaths {
             return Err(DaemonError::NotRoot);
         }
         request.options.check_single()?;
-        mounts::features::open_fuse().map_err(DaemonError::NoFuse)?;
+        support::features::open_fuse().map_err(DaemonError::NoFuse)?;
         let target = match target::resolve(&request.target) {
             // The mount may have been moved, or exist only in other namespaces.
             Err(_) if matches!(role, DaemonRole::Successor(_)) => request.target.clone(),

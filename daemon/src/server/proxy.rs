@@ -10,9 +10,9 @@ use fuse::Notifier;
 use fuse_mount::coherence::execute_probe;
 
 use super::directory_flocks::keeper;
-use fuse::own_mount;
 pub use fuse::proxy::ARGUMENT;
 use fuse::proxy::{self, CallKind, worker};
+use fuse_mount::own_mount;
 use mounts::connection;
 use mounts::mountinfo::FsId;
 

@@ -17,9 +17,9 @@ use std::time::Duration;
 use block::claim::Claim;
 use fs_core::fs::Fs;
 use fuse::Ended;
-use fuse::syscall::{self, Source};
-use mounts::features;
 use mounts::mountinfo::{FsId, FsType};
+use mounts::syscall::{self, Source};
+use support::features;
 use tokio::runtime::Handle;
 
 use super::plan::{MountPaths, MountPlan};

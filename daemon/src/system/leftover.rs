@@ -4,11 +4,11 @@ use std::io;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::Path;
 
-use fuse::syscall;
 use mounts::connection;
 use mounts::dead::{is_dead, is_without_daemon};
 use mounts::mountinfo::{self, FsId, Mount};
 use mounts::registry::Registered;
+use mounts::syscall;
 use rustix::mount::UnmountFlags;
 
 use crate::error::DaemonError;

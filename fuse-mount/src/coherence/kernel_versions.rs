@@ -25,8 +25,9 @@
 //! | 6.16 | The reply | `INC_EPOCH` | A `single` mount keeps negative dentries after a lease loss |
 //! | 6.18 | The reply | `PRUNE` | `Kernel::prune` evicts all unused inodes |
 
+use fuse::FuseProtocol;
 use fuse::requester::{AccessMode, Intent};
-use fuse::{FuseProtocol, supports_shared_mappings};
+use support::features::supports_shared_mappings;
 
 /// How a kernel can provide `MAP_SHARED` on a shared mount.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -17,7 +17,7 @@ use fuser::{
     ReplyLseek, ReplyOpen, ReplyPoll, ReplyStatfs, ReplyWrite, ReplyXattr, Request, SecurityContext, Whence,
     WriteFlags, XattrFlags,
 };
-use mounts::features;
+use support::features;
 
 use super::super::drive::OperationDriver;
 use super::super::interruption::Interruption;

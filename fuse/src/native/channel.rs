@@ -298,8 +298,8 @@ mod tests {
 
         use super::super::abi::flags::init;
         use super::super::decode;
-        use crate::syscall::{self, Source};
         use mounts::mountinfo::FsType;
+        use mounts::syscall::{self, Source};
         use mounts::{connection, mountinfo};
 
         let controlled = mountinfo::read().unwrap().iter().any(|mount| mount.kind == "fusectl");
@@ -309,7 +309,7 @@ mod tests {
         }
         let target = std::env::temp_dir().join(format!("lunfs-aborted-{}", std::process::id()));
         std::fs::create_dir(&target).unwrap();
-        let fuse = mounts::features::open_fuse().unwrap();
+        let fuse = support::features::open_fuse().unwrap();
         let source = Source { kind: FsType::Fuse, device: Path::new("aborted"), block_bytes: 512 };
         syscall::mount(&fuse, source, &target, rustix::mount::MountFlags::empty(), &[]).unwrap();
         let fs = syscall::mounted_at(&target).unwrap().fs;

@@ -2,7 +2,7 @@
 
 use std::io;
 
-use mounts::features;
+use support::features;
 use support::proc;
 use zerocopy::{FromBytes, IntoBytes};
 

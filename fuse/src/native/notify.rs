@@ -12,9 +12,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::sync::{Arc, Weak};
 
-use mounts::features;
 use parking_lot::Mutex;
 use rustix::event::{PollFd, PollFlags, Timespec};
+use support::features;
 use zerocopy::IntoBytes;
 
 use super::super::{FuseNodeId, FuseProtocol};

@@ -7,7 +7,7 @@ use fs_core::glock::interrupt::{Interrupt, interruptible_by};
 use fs_core::types::attr::{Caller, Capabilities, SetXattr, Setgid};
 use fs_core::types::fast::boxed;
 use futures_util::future::{BoxFuture, Either};
-use mounts::features;
+use support::features::{self, READ_MAX_BYTES};
 
 use super::super::drive::OperationDriver;
 use super::super::interruption::{InFlightRequests, Interruption, RequestSummary};
@@ -15,9 +15,7 @@ use super::super::ioctl::{Ioctl, IoctlCaller};
 use super::super::requester::{self, Intent};
 use super::super::service::Service;
 use super::super::signals::FatalSignal;
-use super::super::{
-    Entry, Errno, LookupResult, READ_MAX_BYTES, Reader, Requester, capabilities, groups, linux, polled,
-};
+use super::super::{Entry, Errno, LookupResult, Reader, Requester, capabilities, groups, linux, polled};
 use super::abi::UNIQUE_INTERRUPT;
 use super::abi::flags::write;
 use super::abi::opcode::Opcode;

@@ -6,7 +6,6 @@ use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
-use mounts::mountinfo;
 use rustix::fs::{CWD, Mode, OFlags, ResolveFlags};
 use support::spill::SpillFile;
 
@@ -63,8 +62,13 @@ impl Data {
 
 fn create() -> io::Result<SpillFile> {
     // Not statfs(2): the directory may be on this daemon's own mount.
-    let mounts = mountinfo::read()?;
-    let type_at = |point| mountinfo::at(&mounts, point).map(|mount| mount.kind.as_str());
+    let table = support::proc::bytes("self", "mountinfo")?;
+    let table = String::from_utf8_lossy(&table);
+    // The fifth field is the mount point, and the last line for it is the visible mount.
+    let type_at = |point: &Path| {
+        let line = table.lines().rfind(|line| line.split(' ').nth(4).map(Path::new) == Some(point))?;
+        line.split_once(" - ")?.1.split(' ').next()
+    };
     if !Path::new(DIRECTORY).ancestors().filter_map(type_at).all(|kind| LOCAL_TYPES.contains(&kind)) {
         return Err(io::Error::other("not on a local filesystem"));
     }

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use mounts::client::Daemon;
-use mounts::features;
+use support::features;
 use support::proc;
 
 use super::Finding;

@@ -11,13 +11,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use fuse::syscall::{self, Source};
 use fuse::{FuseNodeId, Notifier, Session, Transport, TransportOptions};
 use lunfs_tests::command::until;
 use lunfs_tests::need;
 use lunfs_tests::scratch::{Guard, Leftover, Scratch};
 use lunfs_tests::watchdog::Watchdog;
 use mounts::mountinfo::FsType;
+use mounts::syscall::{self, Source};
 use rustix::io::Errno;
 use rustix::mount::UnmountFlags;
 
@@ -48,7 +48,7 @@ impl TestMount {
         std::fs::create_dir(&dir).unwrap();
         let guard = Guard::new(Leftover::Mount(dir.clone()));
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).build().unwrap();
-        let fuse = mounts::features::open_fuse().unwrap();
+        let fuse = support::features::open_fuse().unwrap();
         let source = Source { kind: FsType::Fuse, device: Path::new("shelf"), block_bytes: 0 };
         syscall::mount(&fuse, source, &dir, rustix::mount::MountFlags::empty(), &[]).unwrap();
         let filesystem = Arc::new(OneFileFs::default());

@@ -20,9 +20,9 @@ use std::process::{Command, Stdio};
 
 use block::ofd::{self, LockType, Range};
 use fuse::proxy;
-use fuse::syscall::Source;
 use mounts::connection;
 use mounts::mountinfo::FsId;
+use mounts::syscall::Source;
 
 use crate::system::anchor;
 use crate::system::options::Options;
@@ -81,7 +81,7 @@ pub(super) fn mount(
 /// # Errors
 /// `NotFound` if `fs` has no server; or the thread cannot be started.
 pub(super) fn watch(fs: FsId, on_exit: impl FnOnce() + Send + 'static) -> io::Result<()> {
-    let locks = mounts::features::open_fuse()?;
+    let locks = support::features::open_fuse()?;
     if !ofd::is_part_locked(&locks, server_byte(fs))? {
         return Err(io::ErrorKind::NotFound.into());
     }

@@ -76,7 +76,7 @@ fn report(mut daemon: &UnixStream, progress: &Progress) -> io::Result<()> {
 fn run(mut daemon: &UnixStream, page: &[u8]) -> io::Result<()> {
     let phase = Arc::new(Mutex::new(Phase::Untested));
     let (jobs, queue) = mpsc::channel();
-    let fuse = mounts::features::open_fuse()?;
+    let fuse = support::features::open_fuse()?;
     let mount = backing::mount(&fuse)?;
     start_serving(fuse, page.to_vec(), Arc::clone(&phase), jobs.clone())?;
     let backing = File::options().read(true).write(true).open(format!("/proc/self/fd/{}", mount.as_raw_fd()))?;
@@ -96,7 +96,7 @@ fn run(mut daemon: &UnixStream, page: &[u8]) -> io::Result<()> {
     *phase.lock() = Phase::Mounted(fs);
     // After mount(2), which sets the block size and may drop the page.
     device.write_all_at(page, 0)?;
-    let locks = mounts::features::open_fuse()?;
+    let locks = support::features::open_fuse()?;
     ofd::try_lock(&locks, LockType::Exclusive, server_byte(fs))?;
     std::thread::Builder::new().spawn(move || {
         ofd::wait_for_part(&locks, LockType::Exclusive, proxy::holder_byte(connection::number(fs))).ok();

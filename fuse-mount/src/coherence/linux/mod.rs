@@ -13,9 +13,10 @@ use fuse::caller::{self, DataRequest, ThreadState};
 use fuse::{FuseNodeId, FuseProtocol, Notifier};
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
+use mounts::connection;
 use mounts::mountinfo::FsId;
-use mounts::{connection, features};
 use node::runtime::platform::Clock;
+use support::features;
 use tokio::runtime::Handle;
 
 use super::kernel::{AttributeSnapshot, Destination, Kernel, KernelCall, MountProbe, ProbeError};

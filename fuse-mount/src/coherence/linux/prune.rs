@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
-use fuse::own_mount::MountCall;
+use crate::own_mount::MountCall;
 use fuse::{FuseNodeId, Notifier};
 use mounts::mountinfo::FsId;
 use parking_lot::Mutex;

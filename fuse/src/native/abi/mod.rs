@@ -14,7 +14,7 @@ pub const MAJOR: u32 = 7;
 /// The newest supported minor version.
 pub const MINOR: u32 = 45;
 /// The oldest supported minor version, that of Linux 5.4. Older ones have structures of other sizes.
-pub const MINOR_OLDEST: u32 = mounts::features::FUSE_MINOR_OLDEST;
+pub const MINOR_OLDEST: u32 = support::features::FUSE_MINOR_OLDEST;
 
 /// The bit of a request ID that marks an INTERRUPT. The other bits are the ID of the interrupted request.
 pub const UNIQUE_INTERRUPT: u64 = 1;

@@ -7,7 +7,8 @@ use std::sync::LazyLock;
 use rustix::event::{PollFd, PollFlags, Timespec};
 use rustix::fs::{Mode, OFlags};
 use rustix::mount::{FsOpenFlags, fsconfig_create, fsconfig_set_string, fsopen};
-use support::proc;
+
+use crate::proc;
 
 /// The oldest minor version of FUSE 7 that a mount accepts.
 pub const FUSE_MINOR_OLDEST: u32 = 31;
@@ -17,6 +18,8 @@ const MINOR_WRITES_THROUGH: u32 = 34;
 const MINOR_MAPS_DIRECT: u32 = 41;
 /// The version of Linux 6.18, which is the first to send SYNCFS to a `fuseblk` mount.
 pub const MINOR_SYNCFS: u32 = 45;
+/// The mount's `max_read`. Without it, a read could fill all the pages that a request may have.
+pub const READ_MAX_BYTES: u32 = 1 << 20;
 /// For tests: makes lunfs treat the kernel as if it had no later minor version of FUSE than this.
 const MINOR_VARIABLE: &str = "LUNFS_FUSE_MINOR";
 /// Size of the header of a FUSE request. The version follows it in INIT.

@@ -7,12 +7,12 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::time::Duration;
 
-use mounts::mountinfo::{self, FsId, FsType, is_covered};
 use rustix::fs::CWD;
 use rustix::io::Errno;
 use rustix::mount::{FsPickFlags, MountFlags, MoveMountFlags, OpenTreeFlags, UnmountFlags};
+use support::features::READ_MAX_BYTES;
 
-use crate::READ_MAX_BYTES;
+use crate::mountinfo::{self, FsId, FsType, is_covered};
 
 const BUSY_RETRIES: usize = 25;
 const BUSY_PAUSE: Duration = Duration::from_millis(20);
@@ -197,7 +197,7 @@ mod tests {
             (result.err().and_then(|error| error.raw_os_error()), calls)
         };
         assert_eq!(run(Errno::BUSY, 2), (None, 3));
-        assert_eq!(run(Errno::BUSY, usize::MAX), (Some(libc::EBUSY), BUSY_RETRIES + 1));
-        assert_eq!(run(Errno::PERM, 2), (Some(libc::EPERM), 1));
+        assert_eq!(run(Errno::BUSY, usize::MAX), (Some(Errno::BUSY.raw_os_error()), BUSY_RETRIES + 1));
+        assert_eq!(run(Errno::PERM, 2), (Some(Errno::PERM.raw_os_error()), 1));
     }
 }

@@ -3,12 +3,11 @@
 
 use std::io;
 
+use fuse::proxy::{self, CallKind};
 use mounts::mountinfo::{self, FsId};
+use mounts::syscall;
 use rustix::mount::UnmountFlags;
 use serde::{Deserialize, Serialize};
-
-use super::syscall;
-use crate::proxy::{self, CallKind};
 
 /// A call to a function of [`syscall`].
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
