@@ -9,7 +9,7 @@ use std::time::{Duration, SystemTime};
 
 use block::claim::{Claim, Sharing};
 use cluster::area::ring::Event;
-use control::ExtendedCommand;
+use control::Command;
 use inspect::cluster_area;
 use mounts::client::{Daemon, ResolvedSpec};
 use support::{proc, shell};
@@ -41,10 +41,7 @@ fn write(spec: &Path, user: String, line: String) -> anyhow::Result<()> {
         Ok(ResolvedSpec::Device(device)) => return write_to_device(&device, &user, &line),
         Err(error) => spec.canonicalize()?.ancestors().find_map(Daemon::at).ok_or(error)?,
     };
-    match daemon.with_time_limit(REPLY_MAX).call_extended(ExtendedCommand::RecordCommand { user, line }) {
-        Err(error) if !error.is_unknown_command() => Err(error.into()),
-        _ => Ok(()),
-    }
+    Ok(daemon.with_time_limit(REPLY_MAX).reply_to(Command::RecordCommand { user, line })?)
 }
 
 fn write_to_device(path: &Path, user: &str, line: &str) -> anyhow::Result<()> {

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::ExtendedCommand;
+use super::Command;
 use super::client::{Client, ControlError};
 pub use support::latency::{LATENCY_BOUNDS_US, Latency};
 
@@ -122,16 +122,16 @@ impl Client {
     /// The counters of the daemon. It replies without waiting for a lock or the disk.
     ///
     /// # Errors
-    /// As [`Client::call`]. A daemon of release 0.1.0 lacks the command.
+    /// As [`Client::call`].
     pub fn activity(&self) -> Result<Activity, ControlError> {
-        self.reply_to(ExtendedCommand::Activity)
+        self.reply_to(Command::Activity)
     }
 
     /// The most contended glocks, or only the glock of `inode`.
     ///
     /// # Errors
-    /// As [`Client::activity`].
+    /// As [`Client::call`].
     pub fn contention(&self, inode: Option<u64>) -> Result<Contention, ControlError> {
-        self.reply_to(ExtendedCommand::Contention { inode })
+        self.reply_to(Command::Contention { inode })
     }
 }

@@ -7,15 +7,12 @@ use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
 pub(crate) use node::error::ControlError;
+use node::error::NOT_UNDERSTOOD;
 use rustix::io::Errno;
-use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-use super::{
-    Command, ExtendedCommand, ExtendedRequest, LINE_MAX_BYTES, Locks, Nodes, Outcome, Request, Response, Space,
-    VERSION, Volume,
-};
+use super::{Command, LINE_MAX_BYTES, Locks, Nodes, Outcome, Request, Response, Space, VERSION, Volume};
 
 /// How long the thread of a call outlives its time limit.
 const LINGER: Duration = Duration::from_secs(1);
@@ -55,34 +52,29 @@ impl Client {
     /// Sends `command` and waits for its result, without limit unless the client has a time limit.
     ///
     /// # Errors
-    /// `Unreachable`, `Foreign`, `Refused`.
+    /// `Unreachable`, `Foreign`, `OldDaemon`, `Refused`.
     pub fn call(&self, command: Command) -> Result<Value, ControlError> {
-        self.send(&Request { version: VERSION, command })
+        let unreachable = |source| ControlError::Unreachable { device: self.device.clone(), source };
+        let line = self.exchange(&Request { version: VERSION, command }).map_err(unreachable)?;
+        match self.parsed::<Response>(serde_json::from_slice(&line))?.outcome {
+            Outcome::Result(value) => Ok(value),
+            Outcome::Error(refusal) if refusal.message.starts_with(&format!("{NOT_UNDERSTOOD}: unknown variant")) => {
+                Err(ControlError::OldDaemon { device: self.device.clone() })
+            }
+            Outcome::Error(refusal) => Err(ControlError::Refused { errno: refusal.errno, message: refusal.message }),
+        }
     }
 
-    /// As [`Client::call`], for a command that older daemons may lack.
+    /// As [`Client::call`], and parses the result.
     ///
     /// # Errors
-    /// As [`Client::call`]; see [`ControlError::is_unknown_command`].
-    pub fn call_extended(&self, command: ExtendedCommand) -> Result<Value, ControlError> {
-        self.send(&ExtendedRequest { version: VERSION, command })
-    }
-
-    pub(crate) fn reply_to<T: DeserializeOwned>(&self, command: ExtendedCommand) -> Result<T, ControlError> {
-        self.parsed(serde_json::from_value(self.call_extended(command)?))
+    /// As [`Client::call`].
+    pub fn reply_to<T: DeserializeOwned>(&self, command: Command) -> Result<T, ControlError> {
+        self.parsed(serde_json::from_value(self.call(command)?))
     }
 
     fn parsed<T>(&self, reply: serde_json::Result<T>) -> Result<T, ControlError> {
         reply.map_err(|error| ControlError::Foreign { device: self.device.clone(), problem: error.to_string() })
-    }
-
-    fn send(&self, request: &impl Serialize) -> Result<Value, ControlError> {
-        let unreachable = |source| ControlError::Unreachable { device: self.device.clone(), source };
-        let response: Response = self.parsed(serde_json::from_slice(&self.exchange(request).map_err(unreachable)?))?;
-        match response.outcome {
-            Outcome::Result(value) => Ok(value),
-            Outcome::Error(refusal) => Err(ControlError::Refused { errno: refusal.errno, message: refusal.message }),
-        }
     }
 
     /// The state and space usage of the volume.
@@ -90,18 +82,15 @@ impl Client {
     /// # Errors
     /// As [`Client::call`].
     pub fn volume(&self) -> Result<Volume, ControlError> {
-        self.parsed(serde_json::from_value(self.call(Command::Volume)?))
+        self.reply_to(Command::Volume)
     }
 
-    /// As [`Client::volume`]. A daemon of release 0.1.0 never reports stale figures.
+    /// As [`Client::volume`], and whether the figures are stale.
     ///
     /// # Errors
     /// As [`Client::call`].
     pub fn space(&self) -> Result<Space, ControlError> {
-        match self.reply_to(ExtendedCommand::Space) {
-            Err(error) if error.is_unknown_command() => Ok(Space { volume: self.volume()?, is_stale: false }),
-            result => result,
-        }
+        self.reply_to(Command::Space)
     }
 
     /// The nodes that have the volume mounted; `None` if the volume has no cluster area.
@@ -109,10 +98,9 @@ impl Client {
     /// # Errors
     /// As [`Client::call`].
     pub fn nodes(&self) -> Result<Option<Nodes>, ControlError> {
-        match self.call(Command::Nodes) {
-            Ok(value) => self.parsed(serde_json::from_value(value)).map(Some),
+        match self.reply_to(Command::Nodes) {
             Err(ControlError::Refused { errno, .. }) if errno == Errno::OPNOTSUPP.raw_os_error() => Ok(None),
-            Err(error) => Err(error),
+            reply => reply.map(Some),
         }
     }
 
@@ -121,10 +109,10 @@ impl Client {
     /// # Errors
     /// As [`Client::call`].
     pub fn locks(&self) -> Result<Locks, ControlError> {
-        self.parsed(serde_json::from_value(self.call(Command::Locks)?))
+        self.reply_to(Command::Locks)
     }
 
-    fn exchange(&self, request: &impl Serialize) -> io::Result<Vec<u8>> {
+    fn exchange(&self, request: &Request) -> io::Result<Vec<u8>> {
         let socket = self.socket.clone();
         let mut line = serde_json::to_vec(request)?;
         line.push(b'\n');

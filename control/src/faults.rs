@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::ExtendedCommand;
+use super::Command;
 use super::client::{Client, ControlError};
 use super::loss::Loss;
 
@@ -12,7 +12,7 @@ use super::loss::Loss;
 pub struct Faults {
     /// A node has detected corruption since the last full check.
     pub is_corrupt: bool,
-    /// The first corrupt blocks that were detected. Nodes of release 0.1.0 record none.
+    /// The first corrupt blocks that were detected.
     pub corruption: Vec<Corruption>,
     /// One for each mount that has a fault.
     pub reports: Vec<Report>,
@@ -207,24 +207,24 @@ impl Client {
     /// The faults of all nodes. The daemon waits for the disk for at most a few seconds.
     ///
     /// # Errors
-    /// As [`Client::call`]. A daemon of release 0.1.0 lacks the command.
+    /// As [`Client::call`].
     pub fn faults(&self) -> Result<Faults, ControlError> {
-        self.reply_to(ExtendedCommand::Faults)
+        self.reply_to(Command::Faults)
     }
 
     /// The symptoms on this node.
     ///
     /// # Errors
-    /// As [`Client::faults`].
+    /// As [`Client::call`].
     pub fn symptoms(&self) -> Result<crate::symptoms::Symptoms, ControlError> {
-        self.reply_to(ExtendedCommand::Symptoms)
+        self.reply_to(Command::Symptoms)
     }
 
     /// Clears the report of this node, and those of the other nodes that do not refuse changes.
     ///
     /// # Errors
-    /// As [`Client::faults`].
+    /// As [`Client::call`].
     pub fn clear(&self) -> Result<Cleared, ControlError> {
-        self.reply_to(ExtendedCommand::Clear)
+        self.reply_to(Command::Clear)
     }
 }

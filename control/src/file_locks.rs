@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use super::client::{Client, ControlError};
-use super::{ExtendedCommand, FileLock};
+use super::{Command, FileLock};
 
 /// The locks that programs hold or wait for, with the contended files first.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -16,7 +16,7 @@ pub struct FileLocks {
     pub paths: BTreeMap<u64, String>,
     /// The number of locks that did not fit into the reply.
     pub left_out: u64,
-    /// The nodes whose locks are missing: they did not reply, have failed, or run a release before 0.4.0.
+    /// The nodes whose locks are missing: they did not reply, or have failed.
     pub unanswered: Vec<String>,
 }
 
@@ -41,8 +41,8 @@ impl Client {
     /// The file locks of all nodes, or only those of `inode`. The daemon waits for its peers for at most a second.
     ///
     /// # Errors
-    /// As [`Client::call`]. A daemon before release 0.4.0 lacks the command.
+    /// As [`Client::call`].
     pub fn file_locks(&self, inode: Option<u64>) -> Result<FileLocks, ControlError> {
-        self.reply_to(ExtendedCommand::FileLocks { inode })
+        self.reply_to(Command::FileLocks { inode })
     }
 }

@@ -34,6 +34,8 @@ pub use self::client::Client;
 
 pub mod activity;
 mod client;
+#[cfg(test)]
+mod command_test;
 pub mod copy;
 pub mod faults;
 pub mod fence;
@@ -51,7 +53,7 @@ pub mod usage;
 pub const VERSION: u32 = 1;
 /// The layout of the ledger, which a daemon passes to its successor.
 pub const LEDGER_VERSION: u64 = 1;
-/// [`LEDGER_VERSION`] and the extensions which this release maintains, for [`ExtendedCommand::Restart`].
+/// [`LEDGER_VERSION`] and the extensions which this release maintains, for [`Command::Restart`].
 pub const LEDGER_VERSIONS: [u64; 3] = [LEDGER_VERSION, 2, 3];
 /// Longest line, in bytes.
 pub const LINE_MAX_BYTES: u64 = 64 << 10;
@@ -66,15 +68,7 @@ pub struct Request {
     pub command: Command,
 }
 
-/// A [`Request`] with an [`ExtendedCommand`].
-#[derive(Debug, Serialize, Deserialize)]
-pub struct ExtendedRequest {
-    pub version: u32,
-    #[serde(flatten)]
-    pub command: ExtendedCommand,
-}
-
-/// The commands that every release of the daemon has.
+/// A command to a daemon.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "command", rename_all = "snake_case")]
 pub enum Command {
@@ -100,8 +94,6 @@ pub enum Command {
         /// The number of journals to add; may be 0.
         add: u32,
     },
-    /// Extends the volume to the size of its device: [`Grown`].
-    Grow,
     /// Changes the label of the volume. No result.
     Label {
         /// The label.
@@ -121,12 +113,6 @@ pub enum Command {
         /// Whether the daemon refuses changes.
         read_only: bool,
     },
-}
-
-/// Commands that release 0.1.0 does not have. On the socket, they have the same form as a [`Command`].
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(tag = "command", rename_all = "snake_case")]
-pub enum ExtendedCommand {
     /// Makes all changes of this node durable, including page writeback that the kernel has already sent. No result.
     Sync,
     /// Makes the changes durable that have reached the daemon. Unlike [`Self::Sync`], it keeps the page cache where it
@@ -135,8 +121,9 @@ pub enum ExtendedCommand {
         /// This completes a sync(2) or syncfs(2): it waits for their writeback of mappings, and reports lost changes.
         is_sync: bool,
     },
-    /// As [`Command::Grow`]. Only daemons that check the device size of their peers know this command.
-    GrowChecked {
+    /// Extends the volume to the size of its device: [`Grown`].
+    #[serde(rename = "grow_checked")]
+    Grow {
         /// Peers that do not report their device size do not prevent the grow.
         assume_rescanned: bool,
     },
@@ -159,7 +146,7 @@ pub enum ExtendedCommand {
         /// Its name, or slot and generation.
         node: String,
     },
-    /// Lists, changes or drains services.
+    /// Drains this node, or ends that. No result.
     Service {
         /// The subcommand.
         request: ServiceRequest,
@@ -228,7 +215,7 @@ pub enum ExtendedCommand {
     },
     /// Ends the directory locks of a holder, if it has any. No result.
     UnlockDirectory {
-        /// As in [`ExtendedCommand::LockDirectory`].
+        /// As in [`Command::LockDirectory`].
         holder: u64,
     },
     /// The extent of the latest loss: a [`loss::Affected`], or null if this daemon does not know it.
@@ -263,16 +250,10 @@ pub enum ExtendedCommand {
     Usage,
 }
 
-/// A command about services. Only `List` and `Review` have a result.
+/// A command about the services of one node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ServiceRequest {
-    /// A list of [`service::admin::Report`].
-    List,
-    /// A [`service::admin::Review`] of a service that is about to be added.
-    Review(service::definition::Definition),
-    /// Changes the definitions.
-    Change(service::catalog::Change),
     /// Moves all services away from this node, before an unmount.
     Drain,
     /// Undoes `Drain` after a failed unmount.
@@ -280,32 +261,31 @@ pub enum ServiceRequest {
 }
 
 impl Command {
-    /// Whether only root may ask for it.
+    /// Whether only root may send it. A command needs root unless it is listed here.
     pub const fn needs_root(&self) -> bool {
-        match self {
-            Self::Volume | Self::Nodes | Self::Locks | Self::Journals { add: 0 } => false,
-            Self::Evict { .. } | Self::Freeze | Self::Thaw | Self::Journals { .. } | Self::ReadOnly { .. } => true,
-            Self::Grow | Self::Label { .. } | Self::Trim { .. } => true,
-        }
-    }
-}
-
-impl ExtendedCommand {
-    pub const fn needs_root(&self) -> bool {
-        match self {
-            Self::Sync | Self::Failure | Self::Fencing | Self::RequestCounts => false,
-            Self::Activity | Self::Contention { .. } | Self::Takeover | Self::Faults | Self::Space => false,
-            Self::Service { request } => !matches!(request, ServiceRequest::List),
-            Self::Services => false,
-            Self::Commit { .. } => true,
-            Self::EditServices { .. } | Self::RotateKey { .. } => true,
-            Self::Scrub { request } => !matches!(request, scrub::Request::Status { .. }),
-            Self::GrowChecked { .. } | Self::SetFencing { .. } | Self::TestFencing { .. } => true,
-            Self::Restart { .. } | Self::Clear | Self::Forget { .. } | Self::CopyTree { .. } => true,
-            Self::LockDirectory { .. } | Self::UnlockDirectory { .. } | Self::Affected { .. } => true,
-            Self::Roster | Self::Readiness | Self::Symptoms | Self::FileLocks { .. } | Self::Usage => false,
-            Self::Quotas | Self::RecordCommand { .. } => true,
-        }
+        !matches!(
+            self,
+            Self::Volume
+                | Self::Space
+                | Self::Nodes
+                | Self::Roster
+                | Self::Locks
+                | Self::FileLocks { .. }
+                | Self::Journals { add: 0 }
+                | Self::Sync
+                | Self::Failure
+                | Self::Faults
+                | Self::Symptoms
+                | Self::Fencing
+                | Self::Services
+                | Self::Readiness
+                | Self::RequestCounts
+                | Self::Activity
+                | Self::Contention { .. }
+                | Self::Usage
+                | Self::Takeover
+                | Self::Scrub { request: scrub::Request::Status { .. } }
+        )
     }
 }
 
@@ -356,7 +336,7 @@ pub struct Volume {
     pub frozen: bool,
     /// The node that has frozen the volume, if that is a peer.
     pub frozen_by: Option<String>,
-    /// The mount options that a remount cannot change. Older daemons do not report them.
+    /// The mount options that a remount cannot change. The default lets `lunfs umount` read the reply of any release.
     #[serde(default)]
     pub settings: BTreeMap<String, String>,
 }
@@ -413,13 +393,6 @@ pub struct Grown {
 
 impl Grown {
     /// Extends the volume to the size of its device.
-    ///
-    /// # Errors
-    /// As [`Fs::grow`].
-    pub async fn by(fs: &Fs) -> Result<Self, FsError> {
-        Self::with(fs, Unreported::Refuse).await
-    }
-
     pub async fn with(fs: &Fs, unreported: Unreported) -> Result<Self, FsError> {
         let added_bytes = fs.grow_with(unreported).await?;
         let space = fs.statfs().await?;

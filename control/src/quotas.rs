@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::ExtendedCommand;
+use super::Command;
 use super::client::{Client, ControlError};
 
 /// The most quotas in a reply.
@@ -25,8 +25,8 @@ impl Client {
     /// The fullest quotas.
     ///
     /// # Errors
-    /// As [`Client::call`]. A daemon before release 0.4.0 lacks the command.
+    /// As [`Client::call`].
     pub fn quotas(&self) -> Result<Vec<QuotaUsage>, ControlError> {
-        self.reply_to(ExtendedCommand::Quotas)
+        self.reply_to(Command::Quotas)
     }
 }

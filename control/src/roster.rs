@@ -5,14 +5,14 @@ use std::collections::BTreeMap;
 use cluster::area::roster::AbsentNode;
 use serde::{Deserialize, Serialize};
 
-use super::ExtendedCommand;
+use super::Command;
 use super::client::{Client, ControlError};
 
 /// Information about the nodes in addition to [`Nodes`](super::Nodes).
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Roster {
-    /// The version of each member and victim, by ID. Early and late 0.1.0 both appear as 0.1.0.
+    /// The version of each member and victim, by ID.
     pub versions: BTreeMap<String, String>,
     /// The nodes that have had the volume mounted and are neither members nor victims, by name.
     pub offline: Vec<Offline>,
@@ -70,24 +70,24 @@ impl Client {
     /// The versions of the nodes, and the offline nodes.
     ///
     /// # Errors
-    /// As [`Client::call`]. A daemon that prints version 0.1.0 lacks the command.
+    /// As [`Client::call`].
     pub fn roster(&self) -> Result<Roster, ControlError> {
-        self.reply_to(ExtendedCommand::Roster)
+        self.reply_to(Command::Roster)
     }
 
     /// Drops an offline node from the list.
     ///
     /// # Errors
-    /// As [`Client::roster`]; `Refused` if the node is not offline.
+    /// As [`Client::call`]; `Refused` if the node is not offline.
     pub fn forget(&self, node: String) -> Result<(), ControlError> {
-        self.reply_to(ExtendedCommand::Forget { node })
+        self.reply_to(Command::Forget { node })
     }
 
     /// For each service, whether it is running and ready on this node.
     ///
     /// # Errors
-    /// As [`Client::roster`]; `Refused` if this node runs no services.
+    /// As [`Client::call`]; `Refused` if this node runs no services.
     pub fn readiness(&self) -> Result<BTreeMap<String, bool>, ControlError> {
-        self.reply_to(ExtendedCommand::Readiness)
+        self.reply_to(Command::Readiness)
     }
 }

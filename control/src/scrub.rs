@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::ExtendedCommand;
+use super::Command;
 use super::client::{Client, ControlError};
 
 /// The findings in one reply. With the longest paths, they still fit into a line.
@@ -73,8 +73,8 @@ impl Client {
     /// Waits at most `limit` for the reply.
     ///
     /// # Errors
-    /// As [`Client::call`]; see [`ControlError::is_unknown_command`].
+    /// As [`Client::call`].
     pub fn scrub(&self, request: Request, limit: Duration) -> Result<Option<Report>, ControlError> {
-        self.limited(limit).reply_to(ExtendedCommand::Scrub { request })
+        self.limited(limit).reply_to(Command::Scrub { request })
     }
 }

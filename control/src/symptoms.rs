@@ -23,19 +23,17 @@ pub struct Symptoms {
     pub glock_ms: u64,
     /// The peers that answer datagrams, and whose connection is down or keeps breaking.
     pub unstable_peers: Vec<String>,
-    /// `None` from an older daemon.
     pub memory: Option<Memory>,
-    /// `None` from an older daemon.
     pub shipped_calls: Option<ShippedCalls>,
     /// The mount is shared and has no guardian, so it would not outlive its daemon.
     pub lacks_guardian: bool,
     /// sync(2) does not reach the daemon, which therefore commits each change before its reply.
     pub commits_each_change: bool,
-    /// `None` from an older daemon, and for a mount that has no events.
+    /// `None` for a mount that has no events.
     pub event_program: Option<EventProgram>,
     /// The latest scrub that any node has completed.
     pub last_scrub: Option<LastScrub>,
-    /// False from an older daemon, and for a mount that is not a cluster member.
+    /// False for a mount that is not a cluster member.
     pub keeps_last_scrub: bool,
     /// The systemd services that need the mount, have stopped since its last daemon failed, and do not run again.
     pub stopped_units: Vec<String>,

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::ExtendedCommand;
+use super::Command;
 use super::client::{Client, ControlError};
 
 /// Rates over the latest interval of each node, which lasts at least a second.
@@ -13,7 +13,7 @@ pub struct Usage {
     pub disks: Vec<DiskUsage>,
     /// The busiest first.
     pub programs: Vec<Program>,
-    /// The nodes that did not reply, have failed, or run a release before 0.5.0.
+    /// The nodes that did not reply, or have failed.
     pub unanswered: Vec<String>,
 }
 
@@ -84,9 +84,9 @@ impl Client {
     /// The usage of all nodes. Nodes count only while a client keeps asking, so the first reply is empty.
     ///
     /// # Errors
-    /// As [`Client::call`]. A daemon before release 0.5.0 lacks the command.
+    /// As [`Client::call`].
     pub fn usage(&self) -> Result<Usage, ControlError> {
-        self.reply_to(ExtendedCommand::Usage)
+        self.reply_to(Command::Usage)
     }
 }
 

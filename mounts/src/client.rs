@@ -4,12 +4,9 @@ use std::ops::Deref;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use control::activity::{Activity, Contention};
-use control::fence::{FenceReport, FenceTest};
-use control::{Client, Command, ExtendedCommand, Locks, Nodes, Volume};
+use control::Client;
 pub use node::error::ControlError;
 use rustix::io::Errno;
-use serde_json::Value;
 
 use crate::error::LookupError;
 use crate::mountinfo::FsId;
@@ -127,29 +124,4 @@ impl Daemon {
     pub fn device(&self) -> &Path {
         &self.registered.record.device
     }
-}
-
-/// Makes methods of [`Client`] inherent methods of [`Daemon`], as they were released.
-macro_rules! forward {
-    ($($name:ident($($argument:ident: $type:ty)?) -> $reply:ty;)*) => {
-        impl Daemon {$(
-            #[doc = concat!("See [`Client::", stringify!($name), "`].")]
-            pub fn $name(&self $(, $argument: $type)?) -> Result<$reply, ControlError> {
-                self.client.$name($($argument)?)
-            }
-        )*}
-    };
-}
-
-forward! {
-    call(command: Command) -> Value;
-    call_extended(command: ExtendedCommand) -> Value;
-    volume() -> Volume;
-    nodes() -> Option<Nodes>;
-    locks() -> Locks;
-    activity() -> Activity;
-    contention(inode: Option<u64>) -> Contention;
-    fencing() -> FenceReport;
-    set_fencing(methods: Vec<String>) -> FenceReport;
-    test_fencing(node: String) -> FenceTest;
 }

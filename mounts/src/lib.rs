@@ -10,6 +10,7 @@ pub mod faults;
 pub mod fstab;
 pub mod login_session;
 pub mod mountinfo;
+mod previous_release;
 pub mod registry;
 pub mod restart;
 pub mod spec;

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use control::ExtendedCommand;
+use control::Command;
 use node::linux::progress;
 use serde::{Deserialize, Serialize};
 use support::proc;
@@ -71,10 +71,9 @@ pub fn restart(spec: &Path) -> Result<(PathBuf, Takeover), RestartError> {
     let old = Daemon::of(spec)?;
     check_releases(&old)?;
     let program = std::env::current_exe().map_err(RestartError::Program)?;
-    let request =
-        ExtendedCommand::Restart { program: program.clone(), ledger_versions: control::LEDGER_VERSIONS.into() };
+    let request = Command::Restart { program: program.clone(), ledger_versions: control::LEDGER_VERSIONS.into() };
     let _reporting = progress::report(|| Some("for the daemon to restart; see 'journalctl -t lunfs'".to_owned()));
-    match old.call_extended(request) {
+    match old.call(request) {
         // It may exit before it has sent the reply.
         Ok(_) | Err(ControlError::Unreachable { .. }) if old.is_exiting() => {}
         result => drop(result?),
@@ -104,7 +103,6 @@ pub fn restart(spec: &Path) -> Result<(PathBuf, Takeover), RestartError> {
 fn check_releases(daemon: &Daemon) -> Result<(), RestartError> {
     let versions = match daemon.roster() {
         Ok(roster) => roster.versions,
-        Err(error) if error.is_unknown_command() => return Err(RestartError::OldRelease("0.1.0".to_owned())),
         // The mount has no cluster, and the refusal of the restart says so.
         Err(ControlError::Refused { .. }) => return Ok(()),
         Err(error) => return Err(error.into()),
@@ -117,10 +115,9 @@ impl Daemon {
     /// How this daemon has taken over the mount. `None`: it is the first one.
     ///
     /// # Errors
-    /// As [`Daemon::call`].
+    /// As [`control::Client::call`].
     pub fn takeover(&self) -> Result<Option<Takeover>, ControlError> {
-        serde_json::from_value(self.call_extended(ExtendedCommand::Takeover)?)
-            .map_err(|error| ControlError::Foreign { device: self.device().to_owned(), problem: error.to_string() })
+        self.reply_to(Command::Takeover)
     }
 
     pub(crate) fn is_exiting(&self) -> bool {

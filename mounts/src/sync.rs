@@ -5,7 +5,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use control::ExtendedCommand;
+use control::Command;
 use node::linux::progress;
 use rustix::io::Errno;
 
@@ -13,7 +13,7 @@ use crate::client::{ControlError, Daemon};
 use crate::error::LookupError;
 use crate::mountinfo::{self, FsId, Mount};
 use crate::registry::{Record, Registered, StandbyMarker, State, awaits_daemon};
-use crate::{connection, restart, spec, target};
+use crate::{connection, previous_release, restart, spec, target};
 
 /// How long neither a guardian nor a daemon may be registered while they pass on the connection.
 const HANDOVER_MAX: Duration = Duration::from_secs(5);
@@ -33,9 +33,6 @@ pub enum SyncError {
     /// The mount has no daemon.
     #[error("the daemon of {} is not running; changes that were not committed are lost", .0.display())]
     NoDaemon(PathBuf),
-    /// The daemon lacks the command.
-    #[error("the daemon of {} is of an older lunfs release; mount the volume again, or use 'sync FILE...'", .0.display())]
-    OldDaemon(PathBuf),
     /// The kernel could not write back its dirty pages.
     #[error("changes to {} are lost: writeback has failed, or a daemon has died since the previous sync", .0.display())]
     Writeback(PathBuf, #[source] io::Error),
@@ -86,7 +83,7 @@ fn sync_mount(mount: &Mount) -> Result<(), SyncError> {
                 Err(error) => written = Err(SyncError::Writeback(mount.point.clone(), error)),
                 Ok(()) => {}
             }
-            commit(&daemon, &mount.point, ExtendedCommand::Sync)
+            outcome(&daemon, &mount.point, daemon.reply_to(Command::Sync))
         });
         if awaits_daemon(mount.fs) {
             standby_seen = Instant::now();
@@ -117,7 +114,7 @@ pub fn commit_for_unmount(fs: FsId) -> Result<(), SyncError> {
     commit_mount(fs, false)
 }
 
-/// Sends [`ExtendedCommand::Commit`] without accessing the mount. A mount without a daemon has nothing left to write,
+/// Sends [`Command::Commit`] without accessing the mount. A mount without a daemon has nothing left to write,
 /// and sync(2) blocks the whole host. So this waits only briefly for a new daemon, and then takes the guardian's verdict.
 fn commit_mount(fs: FsId, is_sync: bool) -> Result<(), SyncError> {
     let mut last_seen = Instant::now();
@@ -125,11 +122,7 @@ fn commit_mount(fs: FsId, is_sync: bool) -> Result<(), SyncError> {
         let registered = Registered::of(fs);
         let is_writing = registered.as_ref().is_some_and(|found| found.record.state == State::Stopping);
         if let Some(daemon) = registered.filter(|found| found.record.state == State::Serving).map(Daemon::from) {
-            let send = |command| commit(&daemon, daemon.mounted_on(), command);
-            let result = match send(ExtendedCommand::Commit { is_sync }) {
-                Err(SyncError::OldDaemon(_)) => send(ExtendedCommand::Sync),
-                result => result,
-            };
+            let result = outcome(&daemon, daemon.mounted_on(), previous_release::commit(&daemon, is_sync));
             if !matches!(result, Err(SyncError::NoDaemon(_))) {
                 return result;
             }
@@ -151,10 +144,10 @@ fn commit_mount(fs: FsId, is_sync: bool) -> Result<(), SyncError> {
     Ok(())
 }
 
-fn commit(daemon: &Daemon, point: &Path, command: ExtendedCommand) -> Result<(), SyncError> {
-    match daemon.call_extended(command) {
-        Ok(_) => Ok(()),
-        Err(error) if error.is_unknown_command() => Err(SyncError::OldDaemon(point.to_owned())),
+/// Interprets the reply to a commit.
+fn outcome(daemon: &Daemon, point: &Path, reply: Result<(), ControlError>) -> Result<(), SyncError> {
+    match reply {
+        Ok(()) => Ok(()),
         Err(ControlError::Unreachable { .. }) => Err(SyncError::NoDaemon(point.to_owned())),
         Err(ControlError::Refused { errno, .. }) if errno == Errno::AGAIN.raw_os_error() => {
             Err(SyncError::NoDaemon(point.to_owned()))

@@ -7,7 +7,6 @@ use block::OpenError;
 use block::claim::ClaimError;
 use fs_core::error::FsError;
 pub use fs_core::error::one_line;
-use rustix::io::Errno;
 
 /// Why a node cannot open, join, mount or close a volume.
 #[derive(Debug, thiserror::Error)]
@@ -185,6 +184,13 @@ pub enum ControlError {
         /// What is wrong with the reply.
         problem: String,
     },
+    /// The daemon lacks the command.
+    #[error("the daemon of {} is older than lunfs 0.5.0; unmount the volume and mount it again, or install 0.5.0 and \
+         run 'lunfs restart' before you upgrade further", device.display())]
+    OldDaemon {
+        /// The daemon's device.
+        device: PathBuf,
+    },
     /// The daemon refused the request.
     #[error("{message}")]
     Refused {
@@ -193,15 +199,6 @@ pub enum ControlError {
         /// The daemon's message.
         message: String,
     },
-}
-
-impl ControlError {
-    /// Whether the daemon is of an older release that lacks the command.
-    #[must_use]
-    pub fn is_unknown_command(&self) -> bool {
-        matches!(self, Self::Refused { errno, message }
-            if *errno == Errno::INVAL.raw_os_error() && message.starts_with(NOT_UNDERSTOOD))
-    }
 }
 
 #[cfg(test)]

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::path::Path;
 
-use control::ExtendedCommand;
+use control::Command;
 use mounts::client::Daemon;
 
 /// Reads the counts through the control socket, which causes no FUSE request.
@@ -30,7 +30,7 @@ impl Counter {
     }
 
     fn read(&self) -> BTreeMap<String, u64> {
-        serde_json::from_value(self.0.call_extended(ExtendedCommand::RequestCounts).unwrap()).unwrap()
+        serde_json::from_value(self.0.call(Command::RequestCounts).unwrap()).unwrap()
     }
 }
 

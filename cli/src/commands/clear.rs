@@ -10,7 +10,7 @@ use control::faults::{Cleared, Faults};
 use inspect::health::faults;
 use inspect::volume::Volume;
 use inspect::{cluster_area, presence};
-use mounts::client::{Daemon, ResolvedSpec};
+use mounts::client::ResolvedSpec;
 use mounts::target;
 
 use super::status::show_faults;
@@ -50,7 +50,7 @@ impl Run for Clear {
                 let program = daemon.symptoms().ok().and_then(|symptoms| symptoms.event_program);
                 program_failure =
                     program.and_then(|program| program.failure).map(|(_, cause)| escape(cause.as_bytes()));
-                (daemon.device().to_owned(), through_daemon(&daemon)?)
+                (daemon.device().to_owned(), daemon.clear()?)
             }
             ResolvedSpec::Device(device) => {
                 let point = target::resolve(&self.spec).unwrap_or_else(|_| self.spec.clone());
@@ -83,13 +83,6 @@ impl Run for Clear {
             None => Ok(ExitCode::SUCCESS),
         })
     }
-}
-
-fn through_daemon(daemon: &Daemon) -> anyhow::Result<Cleared> {
-    daemon.clear().map_err(|error| match error.is_unknown_command() {
-        true => anyhow!("the daemon of this mount is too old to record faults; run lunfs restart, or use another node"),
-        false => error.into(),
-    })
 }
 
 fn on_disk(path: &Path) -> anyhow::Result<Cleared> {

@@ -12,7 +12,7 @@ use cluster::area::policy::Policy;
 use control::Fencing;
 use control::fence::FenceReport;
 use inspect::cluster_area;
-use mounts::client::{ControlError, Daemon, ResolvedSpec};
+use mounts::client::{Daemon, ResolvedSpec};
 use node::linux::fence::host_file::{self, HostFile};
 use node::linux::fence::methods;
 
@@ -108,13 +108,6 @@ impl Run for Fence {
     }
 }
 
-fn explain(error: ControlError) -> anyhow::Error {
-    if error.is_unknown_command() {
-        return anyhow!("the daemon of this mount is of an older release; unmount the volume and mount it again");
-    }
-    error.into()
-}
-
 /// Runs `work` on the cluster area of a volume that is not mounted on this host.
 fn on_disk<T>(device: &Path, writes: bool, work: impl AsyncFnOnce(Area) -> anyhow::Result<T>) -> anyhow::Result<T> {
     let _claim = writes.then(|| Claim::take(device, Sharing::Shared)).transpose()?;
@@ -128,7 +121,7 @@ fn on_disk<T>(device: &Path, writes: bool, work: impl AsyncFnOnce(Area) -> anyho
 
 fn report(resolved: &ResolvedSpec) -> anyhow::Result<FenceReport> {
     let device = match resolved {
-        ResolvedSpec::Mounted(daemon) => return daemon.fencing().map_err(explain),
+        ResolvedSpec::Mounted(daemon) => return Ok(daemon.fencing()?),
         ResolvedSpec::Device(device) => device,
     };
     on_disk(device, false, async |area| {
@@ -168,7 +161,7 @@ fn set(spec: &Path, arguments: &[String]) -> anyhow::Result<FenceReport> {
         configure_host(&before.host_file, policy, agent_file, watchdog)?;
     }
     let mut after = match &resolved {
-        ResolvedSpec::Mounted(daemon) => daemon.set_fencing(methods::words(policy)).map_err(explain)?,
+        ResolvedSpec::Mounted(daemon) => daemon.set_fencing(methods::words(policy))?,
         ResolvedSpec::Device(device) => {
             let hint = "cannot write the policy; if other nodes have reserved the disk, run the command on one of them";
             on_disk(device, true, async |area| area.set_policy(policy).await.context(hint))?;
@@ -274,7 +267,7 @@ fn test(spec: &Path, node: String, yes: bool, format: Format) -> anyhow::Result<
     }
     // Before the test, which fences the node even if this command is interrupted.
     history::record(spec);
-    let result = daemon.test_fencing(node).map_err(explain)?;
+    let result = daemon.test_fencing(node)?;
     let mut out = Printer::new(format);
     out.field("node", escape(result.node.as_bytes()))?;
     out.field("method", result.method)?;

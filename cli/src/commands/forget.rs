@@ -50,10 +50,7 @@ impl Run for Forget {
         ensure!(!self.node.contains(char::is_control), "{shown}: no such offline node; see 'lunfs status'");
         let notes = match ResolvedSpec::find(&self.spec)? {
             ResolvedSpec::Mounted(daemon) => {
-                daemon.forget(self.node.clone()).map_err(|error| match error.is_unknown_command() {
-                    true => anyhow!("the daemon of this mount is too old to list offline nodes; use another node"),
-                    false => error.into(),
-                })?;
+                daemon.forget(self.node.clone())?;
                 history::record(&self.spec);
                 remove_traces(&daemon, &self.node)
             }

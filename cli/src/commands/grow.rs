@@ -3,11 +3,12 @@
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use anyhow::{Context, bail};
+use anyhow::Context;
 use clap::Args;
-use control::{Command as Request, ExtendedCommand, Grown};
+use control::{Command as Request, Grown};
+use fs_core::ops::device_size::Unreported;
 use fs_core::quota;
-use mounts::client::{Daemon, ResolvedSpec};
+use mounts::client::ResolvedSpec;
 use node::admin::offline::{Access, Offline};
 
 use super::{Command, Run};
@@ -27,8 +28,8 @@ pub(crate) const COMMAND: Command = Command::new::<Grow>("grow");
 pub(crate) struct Grow {
     /// Mount point or device
     spec: PathBuf,
-    /// Proceed although some nodes do not report their device size, as older lunfs releases cannot. Check those nodes
-    /// first: one that still sees the old size loses its mount
+    /// Proceed although some nodes do not report their device size. Check those nodes first: one that still sees the
+    /// old size loses its mount
     #[arg(long)]
     assume_rescanned: bool,
     #[command(flatten)]
@@ -54,31 +55,15 @@ impl Run for Grow {
 impl Grow {
     fn grow(&self) -> anyhow::Result<Grown> {
         let device = match ResolvedSpec::find(&self.spec)? {
-            ResolvedSpec::Mounted(daemon) => return self.grow_mounted(&daemon),
+            ResolvedSpec::Mounted(daemon) => {
+                return Ok(daemon.reply_to(Request::Grow { assume_rescanned: self.assume_rescanned })?);
+            }
             ResolvedSpec::Device(device) => device,
         };
         // This mount may free unlinked inodes. Quota accounting is on, so that their owners get the blocks credited.
         let volume = Offline::open(&device, Access::Change, quota::QuotaMode::Account)?;
-        let grown = volume.run(Grown::by)?;
+        let grown = volume.run(async |fs| Grown::with(fs, Unreported::Refuse).await)?;
         volume.close()?;
         Ok(grown)
-    }
-
-    fn grow_mounted(&self, daemon: &Daemon) -> anyhow::Result<Grown> {
-        let answer = match daemon
-            .call_extended(ExtendedCommand::GrowChecked { assume_rescanned: self.assume_rescanned })
-        {
-            Err(error) if error.is_unknown_command() => {
-                if !self.assume_rescanned && daemon.nodes()?.is_some_and(|cluster| cluster.nodes.len() > 1) {
-                    bail!(
-                        "volume not grown: this node's daemon is of an older lunfs release and cannot ask its peers for \
-                         their device size; check that lsblk shows the new size on every node, then use --assume-rescanned"
-                    );
-                }
-                daemon.call(Request::Grow)
-            }
-            answer => answer,
-        };
-        Ok(serde_json::from_value(answer?)?)
     }
 }

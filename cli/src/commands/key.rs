@@ -6,7 +6,7 @@ use std::process::ExitCode;
 use anyhow::{Context, anyhow, bail, ensure};
 use clap::{Args, Subcommand};
 use cluster::area::keys::KeyState;
-use control::ExtendedCommand;
+use control::Command as Request;
 use inspect::cluster_area;
 use mounts::client::ResolvedSpec;
 use node::admin::offline::{Access, open_raw};
@@ -90,10 +90,7 @@ fn change(resolved: &ResolvedSpec, device: &Path, reset: bool) -> anyhow::Result
         block::private::restrict_image(device)?;
     }
     match resolved {
-        ResolvedSpec::Mounted(daemon) => match daemon.call_extended(ExtendedCommand::RotateKey { reset }) {
-            Err(error) if error.is_unknown_command() => {
-                bail!("the daemon of this mount is too old to change the cluster key; upgrade every node first")
-            }
+        ResolvedSpec::Mounted(daemon) => match daemon.call(Request::RotateKey { reset }) {
             Err(error) => bail!("{:#}. 'lunfs key show' tells whether a change is incomplete", anyhow!(error)),
             Ok(_) => Ok(()),
         },

@@ -65,9 +65,7 @@ impl Run for LocksCommand {
         if let Some(path) = &self.path {
             let (daemon, inode) = locate(path, self.spec.as_deref())?;
             let contention = source::contention(&daemon, Some(inode))?;
-            if let Some(file_locks) = file_locks_of(&daemon, Some(inode))? {
-                show_file_locks(&mut out, &file_locks)?;
-            }
+            show_file_locks(&mut out, &daemon.file_locks(Some(inode))?)?;
             show_contention(&mut out, &contention.locks)?;
             return out.finish();
         }
@@ -80,23 +78,13 @@ impl Run for LocksCommand {
             return out.finish();
         }
         let locks = daemon.locks()?;
-        let file_locks = file_locks_of(&daemon, None)?;
-        if let Some(file_locks) = &file_locks {
-            show_file_locks(&mut out, file_locks)?;
-        }
-        if file_locks.is_none() || out.is_json() {
+        let file_locks = daemon.file_locks(None)?;
+        show_file_locks(&mut out, &file_locks)?;
+        if out.is_json() {
             show_known_file_locks(&mut out, &locks.files)?;
         }
-        show_waits(&mut out, &locks, &file_locks.unwrap_or_default())?;
+        show_waits(&mut out, &locks, &file_locks)?;
         out.finish()
-    }
-}
-
-/// `None` from a daemon before 0.4.0.
-fn file_locks_of(daemon: &Daemon, inode: Option<u64>) -> anyhow::Result<Option<FileLocks>> {
-    match daemon.file_locks(inode) {
-        Err(error) if error.is_unknown_command() => Ok(None),
-        reply => Ok(Some(reply?)),
     }
 }
 
@@ -135,7 +123,7 @@ fn show_file_locks(out: &mut Printer, listing: &FileLocks) -> io::Result<()> {
     }
     if !listing.unanswered.is_empty() || out.is_json() {
         let nodes: Vec<String> = listing.unanswered.iter().map(|node| escape(node.as_bytes())).collect();
-        out.field("no_reply_from", Explained(nodes, "unreachable, or older than 0.4.0".to_owned()))?;
+        out.field("no_reply_from", Explained(nodes, "unreachable".to_owned()))?;
     }
     Ok(())
 }

@@ -122,9 +122,6 @@ impl Scrub {
             _ => Request::Start { data: self.data, rate_bytes_per_s: self.rate },
         };
         let report = match daemon.scrub(request, REPLY_MAX) {
-            Err(error) if error.is_unknown_command() => {
-                bail!("the daemon is too old to scrub; run 'lunfs restart', or mount the volume again")
-            }
             Ok(None) if self.wait => bail!("no scrub has run since this node's daemon started"),
             reply => reply?,
         };
@@ -156,10 +153,9 @@ impl Scrub {
 
 fn last_scrub(daemon: &Daemon) -> anyhow::Result<Option<LastScrub>> {
     let symptoms = daemon.symptoms()?;
-    let cause = "its daemon is older than 0.4.0, or the volume has no cluster area";
     anyhow::ensure!(
         symptoms.keeps_last_scrub,
-        "--older-than needs a record of scrubs, and this mount has none: {cause}"
+        "--older-than needs a record of scrubs, and this mount has none: the volume has no cluster area"
     );
     Ok(symptoms.last_scrub)
 }

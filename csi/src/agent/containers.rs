@@ -10,7 +10,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
-use control::ExtendedCommand;
+use control::Command;
 use control::loss::Affected;
 use mounts::mountinfo::{self, FsId, Mount};
 use mounts::registry::Registered;
@@ -77,7 +77,7 @@ impl Restarter {
     fn kill_affected(&self, pool: &Mount, lost_ticks: u64) -> anyhow::Result<()> {
         let pods = pods(pool)?;
         let directories = pods.values().flat_map(|pod| &pod.volumes).copied().collect();
-        let reply = status::daemon(&self.point).map(|it| it.call_extended(ExtendedCommand::Affected { directories }));
+        let reply = status::daemon(&self.point).map(|it| it.call(Command::Affected { directories }));
         let affected = reply.and_then(|reply| serde_json::from_value::<Affected>(reply.ok()?).ok());
         kill(&pods, |pod, process| {
             let has_lost_volume = |it: &Affected| pod.volumes.iter().any(|volume| it.directories.contains(volume));

@@ -3,7 +3,7 @@
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::Path;
 
-use control::ExtendedCommand;
+use control::Command;
 use control::copy::{INODES_MAX, NAME, PAUSE_MAX, Report, State};
 use fuse::quota::directory as quota;
 use mounts::client::ControlError;
@@ -103,8 +103,8 @@ impl Attempt {
     pub(super) fn step(&self, pool: &Pool) -> tonic::Result<Report> {
         let source = inode_of(&self.source)?;
         let scratch = inode_of(&self.scratch)?;
-        let command = ExtendedCommand::CopyTree { source, scratch, is_point_in_time: self.order.is_point_in_time };
-        let reply = pool.daemon()?.call_extended(command);
+        let command = Command::CopyTree { source, scratch, is_point_in_time: self.order.is_point_in_time };
+        let reply = pool.daemon()?.call(command);
         // A deleted volume is moved to the trash before it is emptied.
         let present = match pool.open_volume(&self.order.source) {
             Err(status) if status.code() == Code::NotFound => None,
@@ -126,10 +126,9 @@ impl Attempt {
 
     fn explain(&self, error: &ControlError) -> Status {
         let too_many = format!("it has more than {INODES_MAX} files; use a backup program");
+        let text = error.to_string();
         let (code, cause) = match error {
-            _ if error.is_unknown_command() => {
-                (Code::Unavailable, "wait until the agent has upgraded the pool's daemon")
-            }
+            ControlError::OldDaemon { .. } => (Code::Unavailable, text.as_str()),
             ControlError::Refused { errno, message } => match *errno {
                 libc::ENOSPC => (Code::ResourceExhausted, NO_SPACE),
                 libc::EDQUOT => (Code::ResourceExhausted, message.as_str()),
@@ -155,8 +154,7 @@ impl Attempt {
         let (cause, remedy) = if *was_paused {
             (format!("changes too fast for a pause of {} s", PAUSE_MAX.as_secs_f32()), "Slow down its writers")
         } else {
-            let cause =
-                "has changed, and a node cannot pause writers: it runs an older release, or is joining or failing";
+            let cause = "has changed, and a node cannot pause writers: it is joining or failing";
             (cause.to_owned(), "Upgrade all nodes, or stop the writers")
         };
         Some(Status::failed_precondition(format!(
@@ -187,8 +185,8 @@ impl Attempt {
         let parent = label().or_status("label the copy")?;
         let daemon = pool.daemon()?;
         // A loss on record fails a sync, but concerns the copy only if this daemon was replaced meanwhile.
-        let commit = |error| daemon.call_extended(ExtendedCommand::Commit { is_sync: false }).map_err(|_| error);
-        let synced = daemon.call_extended(ExtendedCommand::Sync).or_else(commit);
+        let commit = |error| daemon.call(Command::Commit { is_sync: false }).map_err(|_| error);
+        let synced = daemon.call(Command::Sync).or_else(commit);
         synced.map_err(|error| Status::unavailable(format!("cannot sync the copy: {error}")))?;
         if pool.daemon_pid()? != self.daemon_pid {
             return Err(Status::unavailable("the daemon was replaced, and may have lost a part of the copy"));

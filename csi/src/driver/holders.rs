@@ -10,7 +10,7 @@ use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
 
-use control::ExtendedCommand;
+use control::Command;
 use mounts::client::ControlError;
 use parking_lot::Mutex;
 use rustix::fs::{AtFlags, CWD, StatxFlags};
@@ -55,7 +55,7 @@ impl Holders {
         ignore(Errno::EXIST, rustix::fs::symlink(target, self.link(target))).or_status("record the target path")?;
         let inode = rustix::fs::fstat(volume).or_status("open the volume")?.st_ino;
         let is_single_node = access.excludes_pods();
-        match self.pool.daemon()?.call_extended(ExtendedCommand::LockDirectory { inode, holder, is_single_node }) {
+        match self.pool.daemon()?.call(Command::LockDirectory { inode, holder, is_single_node }) {
             Ok(_) => Ok(Some(call)),
             Err(ControlError::Refused { errno: libc::EBUSY, message }) => Err(Status::failed_precondition(format!(
                 "the volume's access mode admits one {}, and {message}; it is free once that pod has ended or its node \
@@ -63,9 +63,6 @@ impl Holders {
                 if is_single_node { "pod" } else { "writing node" },
                 if is_single_node { "" } else { "; a reader needs 'readOnly: true' beside its claimName" }
             ))),
-            Err(error) if error.is_unknown_command() => {
-                Err(Status::unavailable("cannot lock the volume until the agent has upgraded the pool's daemon"))
-            }
             Err(error) => Err(Status::unavailable(format!("cannot lock the volume: {error}"))),
         }
     }
@@ -88,7 +85,7 @@ impl Holders {
             return;
         }
         let daemon = status::daemon(&self.pool.point);
-        if daemon.is_some_and(|daemon| daemon.call_extended(ExtendedCommand::UnlockDirectory { holder }).is_ok()) {
+        if daemon.is_some_and(|daemon| daemon.call(Command::UnlockDirectory { holder }).is_ok()) {
             calls.remove(&holder);
             fs::remove_file(self.link(target)).ok();
         }

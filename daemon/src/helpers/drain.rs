@@ -4,7 +4,7 @@ use std::path::Path;
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::Duration;
 
-use control::{ExtendedCommand, ServiceRequest};
+use control::{Command, ServiceRequest};
 use mounts::client::{ControlError, Daemon};
 use mounts::registry::Record;
 use node::linux::supervisors;
@@ -38,7 +38,7 @@ pub(super) fn resume(point: &Path) {
 }
 
 fn is_alive(point: &Path) -> bool {
-    let ping = |daemon: Daemon| daemon.with_time_limit(REPLY_TIMEOUT).call_extended(ExtendedCommand::Failure);
+    let ping = |daemon: Daemon| daemon.with_time_limit(REPLY_TIMEOUT).call(Command::Failure);
     Daemon::at(point).is_some_and(|daemon| !matches!(ping(daemon), Err(ControlError::Unreachable { .. })))
 }
 
@@ -46,7 +46,7 @@ fn is_alive(point: &Path) -> bool {
 fn call(point: &Path, request: ServiceRequest) -> mpsc::Receiver<()> {
     let (sender, reply) = mpsc::channel();
     if let Ok(daemon) = Daemon::of(point) {
-        std::thread::spawn(move || drop((daemon.call_extended(ExtendedCommand::Service { request }), sender)));
+        std::thread::spawn(move || drop((daemon.call(Command::Service { request }), sender)));
     }
     reply
 }

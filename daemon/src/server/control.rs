@@ -12,8 +12,8 @@ use cluster::engine::notice::Notice;
 use control::loss::Affected;
 use control::symptoms::Symptoms;
 use control::{
-    Command, ErrorReply, ExtendedCommand, ExtendedRequest, Grown, Journals, LINE_MAX_BYTES, Outcome, Request, Response,
-    ServiceRequest, Space, Trimmed, VERSION, Volume, WaitingRequest,
+    Command, ErrorReply, Grown, Journals, LINE_MAX_BYTES, Outcome, Request, Response, Space, Trimmed, VERSION, Volume,
+    WaitingRequest,
 };
 use fs_core::error::{FsError, one_line};
 use fs_core::fs::Fs;
@@ -164,100 +164,74 @@ impl ControlServer {
 
     async fn dispatch(&self, line: &[u8], is_root: bool, client: &ControlClient) -> Result<Value, ErrorReply> {
         let not_understood = |error| error_reply(Errno::INVAL, format!("{NOT_UNDERSTOOD}: {error}"));
-        let Request { version, command } = match serde_json::from_slice(line) {
-            Ok(request) => request,
-            Err(error) if error.to_string().starts_with("unknown variant") => {
-                let ExtendedRequest { version, command } = serde_json::from_slice(line).map_err(not_understood)?;
-                check_request(version, is_root || !command.needs_root())?;
-                return self.dispatch_extended(command, is_root, client).await;
-            }
-            Err(error) => return Err(not_understood(error)),
-        };
+        let Request { version, command } = serde_json::from_slice(line).map_err(not_understood)?;
         check_request(version, is_root || !command.needs_root())?;
-        match command {
-            Command::Nodes => {
-                self.cluster()?.until_members_are_known(REPORT_NAMES_MAX).await;
-                let report = self.cluster()?.report(&self.fs).await;
-                serde_json::to_value(report).map_err(|error| error_reply(Errno::IO, error.to_string()))
-            }
-            Command::Locks => {
-                let locks = self.cluster()?.locks(self.waiting()).await;
-                serde_json::to_value(locks).map_err(|error| error_reply(Errno::IO, error.to_string()))
-            }
-            Command::Evict { node } => self.cluster()?.confirm_dead(&node).await.map(|()| Value::Null),
-            Command::Thaw => self.thaw().await.map(|()| Value::Null),
-            command => self
-                .until_unmounting(self.execute_fs_command(command, client))
-                .await
-                .map(|reply| if is_root { reply } else { without_secrets(reply) }),
-        }
-    }
-
-    async fn dispatch_extended(
-        &self,
-        command: ExtendedCommand,
-        is_root: bool,
-        client: &ControlClient,
-    ) -> Result<Value, ErrorReply> {
         if let Some((cluster, limit)) = self.cluster.as_ref().zip(wait_for_names(&command)) {
             cluster.until_members_are_known(limit).await;
         }
         let mount_point = support::shell::word(&self.mounted_on);
+        let is_awaited = || !client.has_disconnected.load(Ordering::Relaxed);
         match command {
-            ExtendedCommand::Service { request } => self.services.handle(request, is_root).await,
-            ExtendedCommand::Services => reply(self.services.overview(is_root).await?),
-            ExtendedCommand::EditServices { edit, dry_run } => reply(self.services.edit(&edit, dry_run).await?),
-            ExtendedCommand::RotateKey { reset } => reply(self.cluster()?.rotate_key(reset).await?),
-            ExtendedCommand::RequestCounts => reply(self.requests.counts()),
-            ExtendedCommand::Activity => reply(activity::activity(&self.fs, &self.requests)),
-            ExtendedCommand::Contention { inode } => {
+            Command::Nodes => reply(self.cluster()?.report(&self.fs).await),
+            Command::Locks => reply(self.cluster()?.locks(self.waiting()).await),
+            Command::Evict { node } => reply(self.cluster()?.confirm_dead(&node).await?),
+            Command::Freeze => reply(self.until_unmounting(self.freeze(client)).await?),
+            Command::Thaw => reply(self.thaw().await?),
+            Command::Journals { add } => reply(self.until_unmounting(Journals::of(&self.fs, add)).await?),
+            Command::Label { label } => reply(self.until_unmounting(self.set_label(&label)).await?),
+            Command::Trim { start_bytes, len_bytes, min_bytes } => {
+                let trim = self.fs.trim(start_bytes, len_bytes, min_bytes, Capabilities::ALL, &is_awaited);
+                reply(Trimmed { trimmed_bytes: self.until_unmounting(trim).await? })
+            }
+            Command::ReadOnly { read_only } => {
+                let _paused = self.mount_watch.pause().await;
+                reply(self.until_unmounting(self.fs.set_read_only(read_only)).await?)
+            }
+            Command::Service { request } => reply(self.services.handle(request).await?),
+            Command::Services => reply(self.services.overview(is_root).await?),
+            Command::EditServices { edit, dry_run } => reply(self.services.edit(&edit, dry_run).await?),
+            Command::RotateKey { reset } => reply(self.cluster()?.rotate_key(reset).await?),
+            Command::RequestCounts => reply(self.requests.counts()),
+            Command::Activity => reply(activity::activity(&self.fs, &self.requests)),
+            Command::Contention { inode } => {
                 reply(activity::contention(&self.fs, self.cluster()?, inode, is_root.then_some(&self.mounted_on)).await)
             }
-            ExtendedCommand::Usage => {
-                reply(self.usage.all(self.cluster.as_ref(), is_root.then_some(&self.mounted_on)).await)
-            }
-            ExtendedCommand::Roster => reply(self.roster()?.report().await),
-            ExtendedCommand::Forget { node } => reply(self.roster()?.forget(&node).await?),
-            ExtendedCommand::Readiness => {
+            Command::Usage => reply(self.usage.all(self.cluster.as_ref(), is_root.then_some(&self.mounted_on)).await),
+            Command::Roster => reply(self.roster()?.report().await),
+            Command::Forget { node } => reply(self.roster()?.forget(&node).await?),
+            Command::Readiness => {
                 let none = || error_reply(Errno::OPNOTSUPP, "this node runs no services".to_owned());
                 let manager = self.services.manager().ok_or_else(none)?;
                 let unread = || error_reply(Errno::AGAIN, "this node has not read the service definitions".to_owned());
                 reply(self.cluster()?.service_readiness(manager).ok_or_else(unread)?)
             }
-            ExtendedCommand::Scrub { request } => reply(self.scrubber.handle(request, is_root).await?),
-            ExtendedCommand::Symptoms => reply(self.symptoms().await),
-            ExtendedCommand::FileLocks { inode } => {
+            Command::Scrub { request } => reply(self.scrubber.handle(request, is_root).await?),
+            Command::Symptoms => reply(self.symptoms().await),
+            Command::FileLocks { inode } => {
                 let blocked = self.waiting().into_iter().map(|request| request.inode);
                 let mount_point = is_root.then_some(self.mounted_on.as_path());
                 reply(self.lock_lister.all(self.cluster()?, inode, blocked, mount_point).await)
             }
-            ExtendedCommand::Quotas => {
+            Command::Quotas => {
                 let late = || error_reply(Errno::TIMEDOUT, "the volume is blocked; see 'lunfs status'".to_owned());
                 reply(self.until_unmounting(quota_usage::fullest(&self.fs)).await?.ok_or_else(late)?)
             }
-            ExtendedCommand::RecordCommand { user, line } => {
+            Command::RecordCommand { user, line } => {
                 self.record_command(&user, &line).await;
                 Ok(Value::Null)
             }
-            ExtendedCommand::Takeover => reply(&self.takeover),
-            ExtendedCommand::LockDirectory { inode, holder, is_single_node } => {
-                let is_awaited = || !client.has_disconnected.load(Ordering::Relaxed);
+            Command::Takeover => reply(&self.takeover),
+            Command::LockDirectory { inode, holder, is_single_node } => {
                 reply(self.directory_locks()?.lock(FuseNodeId(inode), (holder, is_single_node), is_awaited).await?)
             }
-            ExtendedCommand::UnlockDirectory { holder } => reply(self.directory_locks()?.unlock(holder).await?),
-            ExtendedCommand::Affected { directories } => reply(self.affected(directories).await?),
-            ExtendedCommand::CopyTree { source, scratch, is_point_in_time } => {
+            Command::UnlockDirectory { holder } => reply(self.directory_locks()?.unlock(holder).await?),
+            Command::Affected { directories } => reply(self.affected(directories).await?),
+            Command::CopyTree { source, scratch, is_point_in_time } => {
                 reply(self.copies.step(source, scratch, is_point_in_time).await?)
             }
-            ExtendedCommand::Space => {
-                let space = self.until_unmounting(self.space()).await?;
-                let mut space = reply(space)?;
-                if let Some(volume) = space.get_mut("volume").filter(|_| !is_root) {
-                    *volume = without_secrets(volume.take());
-                }
-                Ok(space)
-            }
-            ExtendedCommand::Faults => {
+            Command::Volume => reply(self.until_unmounting(self.space(is_root)).await?.volume),
+            Command::Space => reply(self.until_unmounting(self.space(is_root)).await?),
+            Command::Faults => {
                 let mut faults = self.faults.faults().await;
                 if !is_root {
                     faults.hide_names();
@@ -265,7 +239,7 @@ impl ControlServer {
                 faults.fit(2 * FAULTS_BYTES_MAX);
                 reply(faults)
             }
-            ExtendedCommand::Clear => {
+            Command::Clear => {
                 self.runner_file.as_deref().into_iter().for_each(program::clear_failure);
                 std::fs::remove_file(&self.stopped_units).ok();
                 let late = "the disk does not respond, or this node has no lease; see 'lunfs status'";
@@ -275,36 +249,34 @@ impl ControlServer {
                 outcome.remaining.fit(FAULTS_BYTES_MAX);
                 reply(outcome)
             }
-            ExtendedCommand::Restart { program, ledger_versions } => {
+            Command::Restart { program, ledger_versions } => {
                 let cannot =
                     "only a shared mount without 'foreground' can be restarted; unmount the volume and mount it again";
                 let restart = self.restart.as_ref().ok_or_else(|| error_reply(Errno::OPNOTSUPP, cannot.to_owned()))?;
                 let stopped = restart.run(program, &ledger_versions).await;
                 stopped.map(|()| Value::Null).map_err(|message| error_reply(Errno::BUSY, message))
             }
-            ExtendedCommand::Failure => {
+            Command::Failure => {
                 let has_ended = self.cluster.as_ref().is_some_and(ClusterHandle::has_ended);
                 let cause = self.fs.withdrawn().filter(|cause| !matches!(cause, FsError::Withdrawn));
                 let cause = cause.map(|cause| format!("this node has withdrawn: {}", one_line(&cause)));
                 reply(cause.or_else(|| has_ended.then(|| "this node is no longer a cluster member".to_owned())))
             }
-            ExtendedCommand::Fencing => reply(self.cluster()?.fence_report(&mount_point)),
-            ExtendedCommand::SetFencing { methods } => {
-                reply(self.cluster()?.set_fencing(&methods, &mount_point).await?)
-            }
-            ExtendedCommand::TestFencing { node } => reply(self.cluster()?.test_fencing(&node).await?),
-            ExtendedCommand::GrowChecked { assume_rescanned } => {
+            Command::Fencing => reply(self.cluster()?.fence_report(&mount_point)),
+            Command::SetFencing { methods } => reply(self.cluster()?.set_fencing(&methods, &mount_point).await?),
+            Command::TestFencing { node } => reply(self.cluster()?.test_fencing(&node).await?),
+            Command::Grow { assume_rescanned } => {
                 let unreported = if assume_rescanned { Unreported::AssumeRescanned } else { Unreported::Refuse };
                 reply(self.until_unmounting(Grown::with(&self.fs, unreported)).await?)
             }
-            ExtendedCommand::Commit { is_sync: false } => reply(self.until_unmounting(self.fs.commit()).await?),
-            ExtendedCommand::Commit { is_sync: true } => {
+            Command::Commit { is_sync: false } => reply(self.until_unmounting(self.fs.commit()).await?),
+            Command::Commit { is_sync: true } => {
                 if let Some(handlers) = self.handlers.upgrade() {
                     handlers.coherence.await_synced_mappings().await;
                 }
                 self.sync(client).await.map_err(|error| self.unless_replaced(error))
             }
-            ExtendedCommand::Sync => {
+            Command::Sync => {
                 self.cache.write_back_all_mappings().await;
                 self.wait_for_writeback(client).await;
                 self.sync(client).await.map_err(|error| self.unless_replaced(error))
@@ -427,35 +399,20 @@ impl ControlServer {
         self.cluster.as_ref()?.freezer(&self.fs).await
     }
 
-    /// Executes a command that concerns the filesystem and not the cluster.
-    async fn execute_fs_command(&self, command: Command, client: &ControlClient) -> Result<Value, FsError> {
-        match command {
-            Command::Nodes | Command::Locks | Command::Evict { .. } | Command::Thaw => {
-                return Err(FsError::Bug("a cluster command reached the filesystem dispatcher"));
-            }
-            Command::Volume => return value(self.space().await?.volume),
-            Command::Journals { add } => return value(Journals::of(&self.fs, add).await?),
-            Command::Grow => return value(Grown::by(&self.fs).await?),
-            Command::Label { .. } if self.fs.is_frozen() => return Err(FsError::Frozen),
-            Command::Label { label } => self.fs.set_label(label.as_bytes(), Capabilities::ALL).await?,
-            Command::Trim { start_bytes, len_bytes, min_bytes } => {
-                let is_awaited = || !client.has_disconnected.load(Ordering::Relaxed);
-                let trimmed = self.fs.trim(start_bytes, len_bytes, min_bytes, Capabilities::ALL, &is_awaited).await?;
-                return value(Trimmed { trimmed_bytes: trimmed });
-            }
-            Command::Freeze => {
-                self.fs.freeze().await?;
-                client.has_frozen.store(true, Ordering::Relaxed);
-                if let Some(cluster) = &self.cluster {
-                    cluster.log_own("volume_frozen", "froze the volume");
-                }
-            }
-            Command::ReadOnly { read_only } => {
-                let _paused = self.mount_watch.pause().await;
-                self.fs.set_read_only(read_only).await?;
-            }
+    async fn freeze(&self, client: &ControlClient) -> Result<(), FsError> {
+        self.fs.freeze().await?;
+        client.has_frozen.store(true, Ordering::Relaxed);
+        if let Some(cluster) = &self.cluster {
+            cluster.log_own("volume_frozen", "froze the volume");
         }
-        Ok(Value::Null)
+        Ok(())
+    }
+
+    async fn set_label(&self, label: &str) -> Result<(), FsError> {
+        if self.fs.is_frozen() {
+            return Err(FsError::Frozen);
+        }
+        self.fs.set_label(label.as_bytes(), Capabilities::ALL).await
     }
 
     /// Waits for the page writeback requests that have arrived. A kernel that sends no SYNCFS may return from syncfs(2)
@@ -474,10 +431,15 @@ impl ControlServer {
         }
     }
 
-    async fn space(&self) -> Result<Space, FsError> {
+    async fn space(&self, is_root: bool) -> Result<Space, FsError> {
         let current = bounded::run(&self.fs, |fs| async move { Ok((fs.statfs().await?, fs.label().await?)) }).await?;
         let is_stale = current.is_none() || self.cluster.as_ref().is_some_and(ClusterHandle::awaits_recovery);
         let (space, label) = current.unwrap_or_else(|| (self.fs.known_statfs(), self.fs.known_label()));
+        let mut settings = self.settings.clone();
+        // The options of a fence agent may include a password.
+        if !is_root && let Some(fence) = settings.get_mut("fence") {
+            fence.truncate(fence.find(',').unwrap_or(fence.len()));
+        }
         let volume = Volume {
             device: self.device.clone(),
             mounted_on: self.mounted_on.clone(),
@@ -490,20 +452,19 @@ impl ControlServer {
             read_only: self.fs.is_read_only(),
             frozen: self.fs.is_frozen(),
             frozen_by: self.frozen_by().await,
-            settings: self.settings.clone(),
+            settings,
         };
         Ok(Space { volume, is_stale })
     }
 }
 
 /// How long `command` waits for the name and the version of a node that has just joined; `None` if it needs neither.
-const fn wait_for_names(command: &ExtendedCommand) -> Option<Duration> {
-    use ExtendedCommand as C;
+const fn wait_for_names(command: &Command) -> Option<Duration> {
+    use Command as C;
     match command {
         C::Roster | C::Services | C::Fencing | C::Contention { .. } | C::FileLocks { .. } => Some(REPORT_NAMES_MAX),
-        C::Service { request: ServiceRequest::List } => Some(REPORT_NAMES_MAX),
-        C::Service { request: ServiceRequest::Review(_) | ServiceRequest::Change(_) } => Some(CHANGE_NAMES_MAX),
-        C::EditServices { .. } | C::Forget { .. } | C::GrowChecked { .. } => Some(CHANGE_NAMES_MAX),
+        C::Nodes => Some(REPORT_NAMES_MAX),
+        C::EditServices { .. } | C::Forget { .. } | C::Grow { .. } => Some(CHANGE_NAMES_MAX),
         C::RotateKey { .. } | C::SetFencing { .. } | C::TestFencing { .. } => Some(CHANGE_NAMES_MAX),
         _ => None,
     }
@@ -521,20 +482,8 @@ fn check_request(version: u32, is_permitted: bool) -> Result<(), ErrorReply> {
     Ok(())
 }
 
-fn value(answer: impl Serialize) -> Result<Value, FsError> {
-    serde_json::to_value(answer).map_err(|_| FsError::Bug("a control reply cannot be serialised"))
-}
-
 fn reply(answer: impl Serialize) -> Result<Value, ErrorReply> {
     serde_json::to_value(answer).map_err(|error| error_reply(Errno::IO, error.to_string()))
-}
-
-/// Removes the fence agent's options, which may include a password, from the settings in a [`Volume`].
-fn without_secrets(mut reply: Value) -> Value {
-    if let Some(Value::String(option)) = reply.pointer_mut("/settings/fence") {
-        option.truncate(option.find(',').unwrap_or(option.len()));
-    }
-    reply
 }
 
 fn error_reply(errno: Errno, message: String) -> ErrorReply {

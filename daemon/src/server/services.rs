@@ -13,7 +13,6 @@ use mounts::mountinfo::{self, FsId};
 use node::linux::supervisors;
 use node::runtime::ClusterNode;
 use rustix::io::Errno;
-use serde_json::Value;
 use service::admin::{Admin, Item, LoadError, Overview, Plan};
 use service::catalog::Rejection;
 use service::definition::Program;
@@ -142,19 +141,9 @@ impl MountServices {
     }
 
     /// Executes a control command.
-    pub(crate) async fn handle(self: &Arc<Self>, request: ServiceRequest, is_root: bool) -> Result<Value, ErrorReply> {
-        let started = self.started()?;
+    pub(crate) async fn handle(self: &Arc<Self>, request: ServiceRequest) -> Result<(), ErrorReply> {
+        self.started()?;
         match request {
-            ServiceRequest::List => {
-                let items = self.overview(is_root).await?.services;
-                let reports: Vec<_> = items.into_iter().map(|item| item.report).collect();
-                return serde_json::to_value(reports).map_err(|error| error_reply(Errno::IO)(error.to_string()));
-            }
-            ServiceRequest::Review(definition) => {
-                let review = started.admin.review(&definition).await.map_err(error_reply(Errno::INVAL))?;
-                return serde_json::to_value(review).map_err(|error| error_reply(Errno::IO)(error.to_string()));
-            }
-            ServiceRequest::Change(change) => started.admin.change(&change).await.map_err(error_reply(Errno::INVAL))?,
             ServiceRequest::Drain => {
                 let is_drained = self.drain().await;
                 tokio::spawn(Arc::clone(self).resume_if_abandoned());
@@ -166,7 +155,7 @@ impl MountServices {
             }
             ServiceRequest::Resume => self.resume(),
         }
-        Ok(Value::Null)
+        Ok(())
     }
 
     /// Accepts services again, unless the mount point is gone.

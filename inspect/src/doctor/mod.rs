@@ -162,7 +162,7 @@ async fn recorded_faults(
     path: &Path,
     daemon: Option<&Daemon>,
 ) -> Vec<Finding> {
-    let found = match daemon.and_then(crate::health::faults::of_daemon) {
+    let found = match daemon.map(crate::health::faults::of_daemon) {
         Some(found) => found,
         None => {
             let read = mounts::faults::read(device, area, &presence::live_ids(nodes)).await;

@@ -18,14 +18,9 @@ pub(crate) struct Description {
     pub(crate) is_urgent: bool,
 }
 
-/// The faults that a daemon reports, escaped. `None` if its release does not report faults.
-pub fn of_daemon(daemon: &Daemon) -> Option<Faults> {
-    let faults = match daemon.faults() {
-        Ok(faults) => faults,
-        Err(error) if error.is_unknown_command() => return None,
-        Err(error) => Faults::unknown(format!("{:#}", anyhow::Error::from(error))),
-    };
-    Some(faults.escaped(escape))
+/// The faults that a daemon reports, escaped.
+pub fn of_daemon(daemon: &Daemon) -> Faults {
+    daemon.faults().unwrap_or_else(|error| Faults::unknown(format!("{:#}", anyhow::Error::from(error)))).escaped(escape)
 }
 
 /// Describes escaped faults. `place` is the mount point or device that the user has named.

@@ -8,7 +8,7 @@ use control::fence::FenceReport;
 use control::quotas::QuotaUsage;
 use control::roster::Roster;
 use control::symptoms::Symptoms;
-use control::{ExtendedCommand, NodeState, NodeStatus, Nodes};
+use control::{Command, NodeState, NodeStatus, Nodes};
 use mounts::client::Daemon;
 use mounts::mountinfo::Mount;
 use serde_json::Value;
@@ -23,10 +23,9 @@ pub struct Replies {
     pub report: Report,
     pub services: Services,
     pub fencing: FenceReport,
-    /// The faults, with their texts escaped. `None` from a daemon of 0.1.0, or if `report` is an error.
+    /// The faults, with their texts escaped. `None` if `report` is an error.
     pub faults: Option<Faults>,
-    /// The roster, with its texts escaped. A daemon of 0.1.0 has none, so this then holds only that daemon's version
-    /// and the nodes in standby.
+    /// The roster, with its texts escaped.
     pub roster: Roster,
     /// The symptoms that affect all programs on the node.
     pub symptoms: Symptoms,
@@ -37,7 +36,7 @@ pub struct Replies {
 /// Sends the status requests to `daemon`. Fails only if the daemon reports that every access to its mount fails; the
 /// error is the reason that it gives.
 pub fn ask(daemon: &Daemon) -> Result<Replies, String> {
-    if let Ok(Value::String(cause)) = daemon.call_extended(ExtendedCommand::Failure) {
+    if let Ok(Value::String(cause)) = daemon.call(Command::Failure) {
         return Err(escape(cause.as_bytes()));
     }
     // Each request may wait for the same failed peer or disk, so they run concurrently.
@@ -47,7 +46,7 @@ pub fn ask(daemon: &Daemon) -> Result<Replies, String> {
         let symptoms = scope.spawn(|| daemon.symptoms().unwrap_or_default());
         let nodes = roster::nodes_of(daemon);
         let services = services.join().unwrap_or_default();
-        (nodes, services, faults.join().unwrap_or_default(), symptoms.join().unwrap_or_default())
+        (nodes, services, faults.join().ok(), symptoms.join().unwrap_or_default())
     });
     // The error is stored in `report` and not returned, so that a daemon which does not reply does not hide the status
     // of other mounts.
@@ -55,7 +54,7 @@ pub fn ask(daemon: &Daemon) -> Result<Replies, String> {
         Ok((nodes, roster)) => (Ok(nodes), roster),
         Err(error) => (Err(format!("{:#}", anyhow::Error::from(error))), Roster::default()),
     };
-    // An older daemon does not report on fencing.
+    // A mount that is not a cluster member has no fencing.
     let fencing = daemon.fencing().unwrap_or_default();
     roster.standby = services.standby();
     let faults = faults.filter(|_| report.is_ok());

@@ -9,7 +9,7 @@ const LEFT_MAX_BYTES: u64 = 64 << 10;
 /// More would push the nodes off the screen.
 const NAMED_MAX: usize = 5;
 
-/// The fullest first. There are none if the volume is blocked or the daemon is older than 0.4.0.
+/// The fullest first. There are none if the volume is blocked.
 pub(super) fn full(daemon: &Daemon) -> Vec<QuotaUsage> {
     daemon.quotas().unwrap_or_default().into_iter().filter(is_full).collect()
 }

@@ -1,6 +1,5 @@
 //! The versions, the nodes in standby and the offline nodes in `lunfs status`.
 
-use cluster::area::release::UNSTATED;
 use control::Nodes;
 use control::roster::{Offline, Roster};
 use mounts::client::{ControlError, Daemon};
@@ -12,15 +11,7 @@ use crate::text::escape;
 pub(super) fn nodes_of(daemon: &Daemon) -> Result<(Option<Nodes>, Roster), ControlError> {
     let Some(mut nodes) = daemon.nodes()? else { return Ok((None, Roster::default())) };
     nodes.nodes.sort_by(|a, b| a.name.cmp(&b.name));
-    let mut roster = match daemon.roster() {
-        Err(error) if error.is_unknown_command() => {
-            let mut roster = Roster::default();
-            let own = nodes.nodes.iter().filter(|node| node.is_asked);
-            roster.versions.extend(own.map(|node| (node.id.clone(), UNSTATED.to_owned())));
-            roster
-        }
-        roster => roster?,
-    };
+    let mut roster = daemon.roster()?;
     // A node may have gone between the two replies.
     roster.offline.retain(|offline| nodes.nodes.iter().all(|node| node.name != offline.name));
     Ok((Some(nodes), roster.escaped(escape)))

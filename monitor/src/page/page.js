@@ -169,7 +169,7 @@ function showPrograms({ programs, unanswered }) {
     element("span", "path", `${it.call} ${it.path ?? `inode ${it.inode}`}`),
   ]);
   const titles = ["Node", "Program", "PID", "Requests", "Data", "Time waiting", "Mostly for"];
-  const missing = unanswered.length ? [note(`No figures from ${unanswered.join(", ")}: unreachable, or older than 0.5.0.`)] : [];
+  const missing = unanswered.length ? [note(`No figures from ${unanswered.join(", ")}: unreachable.`)] : [];
   fill("programs", table(titles, rows, "No requests."), ...missing);
 }
 

@@ -16,7 +16,7 @@ pub use self::report::{Failure, Report};
 pub use self::report::{Item, Overview};
 pub use self::review::Review;
 use crate::catalog::{Catalog, Change, Rejection, Service};
-use crate::definition::{Definition, quoted};
+use crate::definition::quoted;
 use crate::edit::{Edit, Effect};
 use crate::event::{Event, Kind};
 use crate::locks::Locks;
@@ -59,14 +59,6 @@ impl Admin {
     #[must_use]
     pub fn new(node: Arc<dyn Node>, locks: Arc<Locks>, manager: Option<Manager>) -> Self {
         Self { store: Store { node, locks }, manager, reading: Arc::default() }
-    }
-
-    /// The reports of [`Self::overview`].
-    ///
-    /// # Errors
-    /// The definitions cannot be read.
-    pub async fn list(&self) -> Result<Vec<Report>, LoadError> {
-        Ok(self.overview().await?.services.into_iter().map(|item| item.report).collect())
     }
 
     /// Reports on all services. While the volume is blocked, it uses the manager's copy of the definitions.
@@ -114,23 +106,6 @@ impl Admin {
             overview.services = catalog.services.iter().map(|it| self.item(&catalog, it, view, &survey)).collect();
         }
         Ok(overview)
-    }
-
-    /// Compares a new service with the members and with this host's network. Changes nothing.
-    ///
-    /// # Errors
-    /// [`Self::change`] would refuse to add it.
-    pub async fn review(&self, definition: &Definition) -> Result<Review, String> {
-        let plan = self.plan(&Edit::Change(Change::Add(definition.clone()))).await.map_err(|it| it.reason)?;
-        Ok(plan.reviews.into_iter().next().map(|(_, review)| review).unwrap_or_default())
-    }
-
-    /// [`Self::edit`] for a [`Change`].
-    ///
-    /// # Errors
-    /// The change is invalid or cannot be stored, or the service has not stopped in time.
-    pub async fn change(&self, change: &Change) -> Result<(), String> {
-        self.edit(&Edit::Change(change.clone())).await.map(drop).map_err(|rejection| rejection.reason)
     }
 
     /// The effects and the probable mistakes of an edit. Changes nothing.

@@ -81,22 +81,6 @@ pub struct Item {
     pub is_unmanaged: bool,
 }
 
-/// For the replies of an older daemon.
-impl From<Vec<Report>> for Overview {
-    fn from(reports: Vec<Report>) -> Self {
-        let item = |(group, report)| Item {
-            report,
-            options: Options::default(),
-            start_order: (group, 0),
-            is_in_handover: false,
-            is_unverified: false,
-            links_down: Vec::new(),
-            is_unmanaged: false,
-        };
-        Self { services: reports.into_iter().enumerate().map(item).collect(), ..Self::default() }
-    }
-}
-
 /// The replies of the members.
 #[derive(Default)]
 pub(super) struct MemberStatuses<'a> {

@@ -2,7 +2,7 @@
 
 use std::fmt::Debug;
 
-use control::{Command, ExtendedCommand, ExtendedRequest, Outcome, Request, Response, ServiceRequest, VERSION};
+use control::{Command, Outcome, Request, Response, VERSION};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{from_slice, json, to_vec};
@@ -31,25 +31,23 @@ fn seeds() -> Vec<Vec<u8>> {
         Edit::Standby { node: "one".into(), is_standby: true },
     ];
     let changes = [Change::Add(command), Change::Add(unit), Change::Move { name: "app".into(), node: "one".into() }];
-    let mut extended = vec![
-        ExtendedCommand::Contention { inode: Some(1) },
-        ExtendedCommand::GrowChecked { assume_rescanned: true },
-        ExtendedCommand::Restart { program: "lunfs".into(), ledger_versions: vec![1] },
-        ExtendedCommand::SetFencing { methods: vec!["agent".into(), "watchdog".into()] },
-    ];
-    extended.extend(edits.map(|edit| ExtendedCommand::EditServices { edit, dry_run: false }));
-    extended.extend(changes.map(|change| ExtendedCommand::Service { request: ServiceRequest::Change(change) }));
-    let basic = [
+    let mut commands = vec![
+        Command::Contention { inode: Some(1) },
+        Command::Grow { assume_rescanned: true },
+        Command::Restart { program: "lunfs".into(), ledger_versions: vec![1] },
+        Command::SetFencing { methods: vec!["agent".into(), "watchdog".into()] },
         Command::Journals { add: 1 },
         Command::Label { label: "label".into() },
         Command::Trim { start_bytes: 0, len_bytes: u64::MAX, min_bytes: 4096 },
     ];
+    commands.extend(
+        edits.into_iter().chain(changes.map(Edit::Change)).map(|edit| Command::EditServices { edit, dry_run: false }),
+    );
     let outcomes = [
         Outcome::Result(json!(control::Grown { added_bytes: 1, size_bytes: 2 })),
         Outcome::Error(control::ErrorReply { errno: 1, message: "text".into() }),
     ];
-    let lines = extended.into_iter().map(|command| to_vec(&ExtendedRequest { version: VERSION, command }));
-    let lines = lines.chain(basic.map(|command| to_vec(&Request { version: VERSION, command })));
+    let lines = commands.into_iter().map(|command| to_vec(&Request { version: VERSION, command }));
     lines.chain(outcomes.map(|outcome| to_vec(&Response { version: VERSION, outcome }))).map(Result::unwrap).collect()
 }
 
@@ -60,19 +58,17 @@ fn assert_round_trip<T: Serialize + DeserializeOwned + PartialEq + Debug>(value:
 fn run(line: &[u8]) {
     if let Ok(request) = from_slice::<Request>(line) {
         assert_round_trip(&request);
-    } else if let Ok(ExtendedRequest { command, .. }) = from_slice(line) {
-        assert_round_trip(&command);
-        validate(command);
+        validate(request.command);
     } else {
         drop(from_slice::<Response>(line));
     }
 }
 
-fn validate(command: ExtendedCommand) {
+fn validate(command: Command) {
     match command {
-        ExtendedCommand::SetFencing { methods } => drop(node::linux::fence::methods::parse(&methods)),
-        ExtendedCommand::EditServices { edit: Edit::Add(spec), .. } => drop(spec.validate()),
-        ExtendedCommand::Service { request: ServiceRequest::Change(change) } => {
+        Command::SetFencing { methods } => drop(node::linux::fence::methods::parse(&methods)),
+        Command::EditServices { edit: Edit::Add(spec), .. } => drop(spec.validate()),
+        Command::EditServices { edit: Edit::Change(change), .. } => {
             // Every node must be able to read the catalog that an accepted change stores.
             let Ok(catalog) = Catalog::default().with(&change) else { return };
             let Ok(stored) = catalog.encode() else { return };

@@ -12,7 +12,6 @@ use std::sync::mpsc;
 use std::thread::Scope;
 use std::time::Duration;
 
-use control::ExtendedCommand;
 use control::activity::Activity;
 use lunfs_tests::command::{run, until};
 use lunfs_tests::mapping::Mapping;
@@ -118,7 +117,7 @@ fn a_cached_open_beside_a_blocked_parallel_write_can_be_killed() {
     let lunfs = |command: &str| drop(run(need::lunfs(), [command.as_ref(), dir.as_os_str()]).ok());
     let daemon = Daemon::at(&dir).unwrap();
     let pending = || {
-        let activity = daemon.call_extended(ExtendedCommand::Activity).unwrap();
+        let activity = daemon.call(control::Command::Activity).unwrap();
         serde_json::from_value::<Activity>(activity).unwrap().requests_pending
     };
     lunfs("freeze");
@@ -218,8 +217,7 @@ fn an_overwrite_is_flushed_with_o_dsync_and_also_committed_with_o_sync() {
     open_direct(&path, libc::O_SYNC).write_all_at(&[0; BLOCK], 0).unwrap();
     let daemon = Daemon::at(&nodes.dir(0)).unwrap();
     let requests = || {
-        let activity: Activity =
-            serde_json::from_value(daemon.call_extended(ExtendedCommand::Activity).unwrap()).unwrap();
+        let activity: Activity = serde_json::from_value(daemon.call(control::Command::Activity).unwrap()).unwrap();
         ["write", "flush"].map(|kind| activity.disk[kind].requests)
     };
     // Periodic commits add a few requests.

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use control::ExtendedCommand;
+use control::Command;
 use control::activity::Activity;
 use lunfs_tests::command::until;
 use lunfs_tests::detached::{daemon_at, wait_for_successor};
@@ -35,7 +35,7 @@ fn deliver(dir: &Path, mut log: &File, name: &str) -> io::Result<()> {
 }
 
 fn activity(dir: &Path) -> Activity {
-    serde_json::from_value(Daemon::at(dir).unwrap().call_extended(ExtendedCommand::Activity).unwrap()).unwrap()
+    serde_json::from_value(Daemon::at(dir).unwrap().call(Command::Activity).unwrap()).unwrap()
 }
 
 struct SetOnDrop<'a>(&'a AtomicBool);

@@ -79,7 +79,7 @@ impl Source for MountSource {
     }
 
     fn faults(&self) -> Option<Faults> {
-        faults::of_daemon(&Daemon::at(&self.0)?)
+        Some(faults::of_daemon(&Daemon::at(&self.0)?))
     }
 
     fn symptoms(&self) -> Option<Symptoms> {
@@ -96,7 +96,7 @@ impl Source for MountSource {
 
     fn readiness(&self) -> Result<BTreeMap<String, bool>, String> {
         Daemon::at(&self.0).ok_or("the mount has no daemon")?.readiness().map_err(|error| match error {
-            _ if error.is_unknown_command() => "the daemon is too old for this check; run lunfs restart".to_owned(),
+            ControlError::OldDaemon { .. } => error.to_string(),
             ControlError::Refused { message, .. } => message,
             _ => "the daemon does not respond".to_owned(),
         })
@@ -127,14 +127,9 @@ pub(crate) fn daemon_of(spec: Option<&Path>) -> anyhow::Result<Daemon> {
     daemons.pop().ok_or_else(|| anyhow!("no lunfs volume is mounted on this host"))
 }
 
-/// [`Daemon::contention`], with escaped names.
+/// [`control::Client::contention`], with escaped names.
 pub(crate) fn contention(daemon: &Daemon, inode: Option<u64>) -> anyhow::Result<Contention> {
-    let mut contention = daemon.contention(inode).map_err(|error| match error.is_unknown_command() {
-        true => {
-            anyhow!("the daemon of this mount is too old to report contention; unmount the volume and mount it again")
-        }
-        false => error.into(),
-    })?;
+    let mut contention = daemon.contention(inode)?;
     for lock in &mut contention.locks {
         let holders = lock.holders.iter_mut().map(|holder| &mut holder.node);
         let waiters = lock.waiters.iter_mut().map(|waiter| &mut waiter.node);

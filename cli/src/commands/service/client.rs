@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::bail;
 use control::NodeState;
-use mounts::client::{ControlError, Daemon};
+use mounts::client::Daemon;
 use service::admin::{Overview, Plan};
 use service::catalog::Rejection;
 use service::edit::{Edit, Effect};
@@ -17,7 +17,7 @@ use crate::output::escape;
 pub(super) const NOTICE_AFTER: Duration = Duration::from_secs(5);
 
 pub(super) fn fetch(daemon: &Daemon) -> anyhow::Result<Overview> {
-    daemon.services().map_err(explain)
+    Ok(daemon.services()?)
 }
 
 /// Stores `edit`, or only reviews it. It is refused while a failed node blocks the volume, because it would take effect
@@ -36,7 +36,7 @@ pub(crate) fn submit(daemon: &Daemon, edit: &Edit, dry_run: bool) -> anyhow::Res
                 eprintln!("lunfs: waiting for a service to stop or a node to reply; see 'lunfs status'{warning}");
             }
         });
-        daemon.edit_services(edit, dry_run).map_err(explain)
+        daemon.edit_services(edit, dry_run)
     })?;
     let is_stored = match &outcome {
         Ok(plan) => !matches!(edit, Edit::Apply { .. }) || plan.effects.iter().any(|it| it.1 != Effect::Unchanged),
@@ -46,12 +46,4 @@ pub(crate) fn submit(daemon: &Daemon, edit: &Edit, dry_run: bool) -> anyhow::Res
         history::record(daemon.mounted_on());
     }
     Ok(outcome)
-}
-
-fn explain(error: ControlError) -> anyhow::Error {
-    if error.is_unknown_command() {
-        let remedy = "run 'lunfs restart', or mount the volume again";
-        return anyhow::anyhow!("the daemon of this mount is too old for this command; {remedy}");
-    }
-    error.into()
 }
