@@ -19,7 +19,7 @@ pub const CATALOG_MAX_BYTES: usize = 32 << 10;
 const HANDOVER_MAX: usize = 2 * SERVICES_MAX;
 /// The time that SIGKILL and the clean-up add to the stop timeout of a service.
 const KILL_ALLOWANCE: Duration = Duration::from_secs(10);
-/// The format of a catalog that late 0.1.0 can act on. It is used whenever possible.
+/// The format without options, standby nodes and a handover.
 const BASIC_VERSION: u32 = 1;
 /// The format with options, standby nodes or a handover.
 const VERSION: u32 = 2;
@@ -119,7 +119,7 @@ pub struct Catalog {
     pub revision: u64,
     /// In the order in which they were added.
     pub services: Vec<Service>,
-    /// The UUID of the volume on which it was stored. Late 0.1.0 ignores and drops this field.
+    /// The UUID of the volume on which it was stored.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) volume: Option<String>,
     /// By service name. Services with the default options have no entry.
@@ -132,16 +132,13 @@ pub struct Catalog {
     /// instance. None of them runs until the locks of all have been free.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub(crate) handover: BTreeSet<String>,
-    /// The addresses that were added in a subnet of the host, as opposed to routed ones. Late 0.1.0 ignores and drops
-    /// this field.
+    /// The addresses that were added in a subnet of the host, as opposed to routed ones.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub(crate) on_link: BTreeSet<IpAddr>,
-    /// By service name, the revision of the last `lunfs service restart`. Releases before 0.4.0 ignore and drop this
-    /// field.
+    /// By service name, the revision of the last `lunfs service restart`.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) restarted_at: BTreeMap<String, u64>,
-    /// The enabled services that no node starts, restarts or moves. Releases before 0.5.0 ignore and drop this field.
-    /// These services are therefore stored as disabled, so that such a node does not start them either.
+    /// The enabled services that no node starts, restarts or moves. The stored form lists them as disabled.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub(crate) unmanaged: BTreeSet<String>,
 }
@@ -212,11 +209,6 @@ impl Catalog {
         self.unmanaged.contains(&service.definition.name)
     }
 
-    /// Whether a node of late 0.1.0 can act on this catalog.
-    pub(crate) fn is_basic(&self) -> bool {
-        self.options.is_empty() && self.standby.is_empty() && self.handover.is_empty()
-    }
-
     pub(crate) fn service(&self, name: &str) -> Option<&Service> {
         self.services.iter().find(|service| service.definition.name == name)
     }
@@ -271,7 +263,8 @@ impl Catalog {
         self.options.retain(|name, options| names.contains(name) && *options != Options::DEFAULT);
         self.restarted_at.retain(|name, _| names.contains(name));
         self.unmanaged.retain(|name| self.services.iter().any(|it| it.enabled && it.definition.name == *name));
-        self.version = if self.is_basic() { BASIC_VERSION } else { VERSION };
+        let is_basic = self.options.is_empty() && self.standby.is_empty() && self.handover.is_empty();
+        self.version = if is_basic { BASIC_VERSION } else { VERSION };
         self.check_limits()?;
         for (index, service) in self.services.iter().enumerate() {
             self.check_service(service)?;

@@ -12,7 +12,7 @@ use crate::options::{Options, Spec};
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Edit {
-    /// A change that late 0.1.0 also supports.
+    /// A change of one service without options.
     Change(Change),
     /// Adds an enabled service.
     Add(Box<Spec>),

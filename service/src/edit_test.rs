@@ -111,7 +111,7 @@ fn only_disable_and_manage_change_an_unmanaged_group() {
 }
 
 #[test]
-fn an_older_release_reads_an_unmanaged_service_as_disabled() {
+fn an_unmanaged_service_is_stored_as_disabled() {
     let unmanaged = catalog(&[spec("db", &[], &[])]).edited(&Edit::Unmanage("db".into())).unwrap();
     let bytes = unmanaged.encode().unwrap();
     assert_eq!(Catalog::decode(&bytes).unwrap(), unmanaged);

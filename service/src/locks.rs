@@ -2,8 +2,7 @@
 //!
 //! Besides one ownership lock per service and one lock for catalog changes, each node that runs services holds three
 //! *beacons* exclusively. A glimpse of a beacon is a message to its holder, which replies with its status. Unlike a
-//! lock request, a glimpse never waits for a failed third node. Other nodes, including older releases, only route these
-//! messages.
+//! lock request, a glimpse never waits for a failed third node. Other nodes only route these messages.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

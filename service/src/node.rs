@@ -60,26 +60,6 @@ pub trait Node: Send + Sync {
         None
     }
 
-    /// The names of the members whose release cannot read a catalog with options or standby nodes.
-    fn older_members(&self) -> Vec<String> {
-        Vec::new()
-    }
-
-    /// The names of the members of release 0.2.0, which cannot read a catalog with a space in a user or group.
-    fn members_of_0_2(&self) -> Vec<String> {
-        Vec::new()
-    }
-
-    /// The names of the members of a release before 0.4.0, which would not restart a service.
-    fn members_before_0_4(&self) -> Vec<String> {
-        Vec::new()
-    }
-
-    /// The names of the members of a release before 0.5.0, which would stop an unmanaged service.
-    fn members_before_0_5(&self) -> Vec<String> {
-        Vec::new()
-    }
-
     /// Records an event. It must not block.
     fn record(&self, _event: &Event) {}
 

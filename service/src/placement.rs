@@ -91,7 +91,7 @@ impl Placement {
     pub(crate) const fn entry(&self) -> StatusEntry {
         let phase = match self.state {
             State::Standby | State::Ended { .. } if self.gave_up_at.is_some() => Phase::Failed,
-            // A node of late 0.1.0 does not know the link flag.
+            // Reports list a node without its link among the failures.
             State::Standby if self.is_link_down => Phase::Failed,
             State::Standby => Phase::Standby,
             State::Waiting => Phase::Waiting,

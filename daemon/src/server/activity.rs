@@ -75,8 +75,7 @@ pub(super) async fn contention(
         nodes.nodes.iter().filter(|node| !node.is_asked && node.is_reachable && node.state == NodeState::Member);
     let replies = join_all(peers.map(async |node| Some((node, fs.peer_stats(node.journal?).await?)))).await;
     for (node, peer) in replies.into_iter().flatten() {
-        // Releases up to 0.4.0 also rank iopen glocks.
-        for wait in peer.waits.iter().filter(|wait| is_selected(wait.name) && wait.name.kind != Kind::Iopen) {
+        for wait in peer.waits.iter().filter(|wait| is_selected(wait.name)) {
             if let Some(waiter) = waiter(node, wait.wait_share, wait.waiting) {
                 locks.entry(wait.name).or_insert_with(|| blank_entry(fs, wait.name)).waiters.push(waiter);
             }

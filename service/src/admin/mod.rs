@@ -186,15 +186,6 @@ impl Admin {
                 .to_owned()
                 .into());
         }
-        if let (Edit::Restart(_), Some(older)) = (edit, self.store.node.members_before_0_4().first()) {
-            let older = quoted(older);
-            let remedy = format!("upgrade {older}, or disable and enable the service");
-            return Err(format!("a restart needs lunfs 0.4.0 on all mounted nodes; {remedy}").into());
-        }
-        if let (Edit::Unmanage(_), Some(older)) = (edit, self.store.node.members_before_0_5().first()) {
-            let older = quoted(older);
-            return Err(format!("an unmanaged service needs lunfs 0.5.0 on all mounted nodes; upgrade {older}").into());
-        }
         let blocked = |_| "cannot read the service definitions; nothing was changed. See 'lunfs status'".to_owned();
         // The task finishes the read even after a timeout.
         let loaded = timeout(LOCK_TIMEOUT, tokio::spawn(async move { store.load().await })).await.map_err(blocked)?;
@@ -211,43 +202,10 @@ impl Admin {
             }
             Err(error) => return Err(error.to_string().into()),
         };
-        let next = self.negotiate(previous.edited(edit)?.with_handover_from(&previous)?)?;
+        let next = previous.edited(edit)?.with_handover_from(&previous)?;
         next.encode()?;
         self.check(edit, &previous, &next, &view).await?;
         Ok(Draft { previous, next, discarded, view })
-    }
-
-    /// Refuses a catalog that an older member would misread.
-    fn negotiate(&self, catalog: Catalog) -> Result<Catalog, Rejection> {
-        if catalog.options.values().filter_map(|it| it.user.as_ref()).any(|user| user.contains(char::is_whitespace))
-            && let Some(older) = self.store.node.members_of_0_2().first()
-        {
-            let older = quoted(older);
-            return Err(format!("a space in a user or group needs lunfs 0.3.0; upgrade {older}, or give the ID").into());
-        }
-        // Any manager may end a handover, and an older one would then store the unmanaged services as disabled.
-        if let Some(name) = catalog.unmanaged.first().filter(|_| !catalog.handover.is_empty())
-            && let Some(older) = self.store.node.members_before_0_5().first()
-        {
-            let older = quoted(older);
-            let remedy = format!("Upgrade {older}, or run 'lunfs service manage' first");
-            return Err(format!("service {name} is unmanaged; nothing was changed. {remedy}").into());
-        }
-        let older = self.store.node.older_members();
-        if older.is_empty() || catalog.is_basic() {
-            return Ok(catalog);
-        }
-        let feature = if !catalog.options.is_empty() {
-            "the options after, user, env, start-timeout, stop-timeout, check-interval and failback-delay need"
-        } else if !catalog.standby.is_empty() {
-            "standby needs"
-        } else if catalog.handover.iter().any(|name| catalog.service(name).is_some()) {
-            "replacing one service with another in a single change needs"
-        } else {
-            return catalog.without_handover();
-        };
-        let older = quoted(&older.join(", "));
-        Err(format!("{feature} lunfs 0.2.0 on all mounted nodes; nothing was changed. Upgrade {older} first").into())
     }
 
     fn view(&self) -> Result<View, String> {

@@ -115,7 +115,7 @@ async fn notify(peer: NodeId, locks: &Locks, connections: &Connections) {
     }
 }
 
-/// Keeps the replica of `peer` up to date. A peer of an older release, or without `-o services`, never has a page.
+/// Keeps the replica of `peer` up to date. A peer without `-o services` never has a page.
 async fn follow(peer: NodeId, locks: &Locks, connections: &Connections, changed: &Notify) {
     let mut logged = 0;
     loop {
