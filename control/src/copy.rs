@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-pub use fs_core::fs::tree_copy::{INODES_MAX, NAME, PAUSE_MAX};
 use serde::{Deserialize, Serialize};
 
 /// The daemon keeps a [busy](State::Busy) copy at least this long. Kubernetes retries after five minutes at most.

@@ -21,16 +21,13 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
-use fs_core::error::FsError;
-use fs_core::fs::Fs;
-use fs_core::ops::device_size::Unreported;
-pub use node::status::{
-    ErrorReply, Fencing, FileLock, LockCall, Locks, NodeState, NodeStatus, Nodes, Wait, WaitingRequest,
-};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-pub use self::client::Client;
+pub use self::client::{Client, ControlError, NOT_UNDERSTOOD};
+pub use self::status::{
+    ErrorReply, Fencing, FileLock, LockCall, Locks, NodeState, NodeStatus, Nodes, Wait, WaitingRequest,
+};
 
 pub mod activity;
 mod client;
@@ -45,7 +42,7 @@ pub mod path;
 pub mod quotas;
 pub mod roster;
 pub mod scrub;
-mod services;
+mod status;
 pub mod symptoms;
 pub mod usage;
 
@@ -151,12 +148,12 @@ pub enum Command {
         /// The subcommand.
         request: ServiceRequest,
     },
-    /// The services with all their settings: a [`service::admin::Overview`].
+    /// The services with all their settings: a `service::admin::Overview`.
     Services,
-    /// Changes the services: a `Result` of a [`service::admin::Plan`] or a [`service::catalog::Rejection`].
+    /// Changes the services: a `Result` of a `service::admin::Plan` or a `service::catalog::Rejection`.
     EditServices {
-        /// The change.
-        edit: service::edit::Edit,
+        /// A `service::edit::Edit`. That crate runs services, so this one does not import it.
+        edit: Value,
         /// Only reviews it.
         dry_run: bool,
     },
@@ -227,7 +224,7 @@ pub enum Command {
     CopyTree {
         /// The inode of the directory, which the client keeps open.
         source: u64,
-        /// That of a new directory, which identifies the copy. It is made there under [`copy::NAME`].
+        /// That of a new directory, which identifies the copy. It is made there under a fixed name.
         scratch: u64,
         /// The copy must show one moment.
         is_point_in_time: bool,
@@ -359,29 +356,6 @@ pub struct Journals {
     pub journal_bytes: u64,
 }
 
-impl Journals {
-    /// Adds `add` journals to the volume, and returns the resulting number and size.
-    ///
-    /// # Errors
-    /// As [`Fs::add_journal`].
-    pub async fn of(fs: &Fs, add: u32) -> Result<Self, FsError> {
-        if add > 1 {
-            // Journals cannot be removed, so a request that does not fit must not fill the volume first.
-            let space = fs.statfs().await?;
-            let journals = fs.journals().await?;
-            let free_bytes = space.blocks_free.saturating_mul(space.block_size_bytes.into());
-            if journals.size_bytes.saturating_mul(add.into()) > free_bytes {
-                return Err(FsError::NoSpace);
-            }
-        }
-        for _ in 0..add {
-            fs.add_journal().await?;
-        }
-        let fs_core::fs::journals::JournalOverview { count, size_bytes, .. } = fs.journals().await?;
-        Ok(Self { journals: count, journal_bytes: size_bytes })
-    }
-}
-
 /// The result of extending a volume to the size of its device.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Grown {
@@ -389,15 +363,6 @@ pub struct Grown {
     pub added_bytes: u64,
     /// The total capacity, in bytes.
     pub size_bytes: u64,
-}
-
-impl Grown {
-    /// Extends the volume to the size of its device.
-    pub async fn with(fs: &Fs, unreported: Unreported) -> Result<Self, FsError> {
-        let added_bytes = fs.grow_with(unreported).await?;
-        let space = fs.statfs().await?;
-        Ok(Self { added_bytes, size_bytes: space.blocks_total.saturating_mul(space.block_size_bytes.into()) })
-    }
 }
 
 /// The result of discarding free blocks.

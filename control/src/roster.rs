@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 
-use cluster::area::roster::AbsentNode;
 use serde::{Deserialize, Serialize};
 
 use super::Command;
@@ -42,12 +41,6 @@ impl Offline {
     #[must_use]
     pub const fn cause(&self) -> &'static str {
         if self.has_failed { "failed" } else { "unmounted" }
-    }
-}
-
-impl From<AbsentNode> for Offline {
-    fn from(AbsentNode { name, has_failed, since_s, version, .. }: AbsentNode) -> Self {
-        Self { name, has_failed, since_s, version: version.to_string() }
     }
 }
 

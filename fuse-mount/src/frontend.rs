@@ -222,7 +222,7 @@ impl Frontend for FuseFrontend {
         self.locks().is_some_and(|locks| locks.has_lock(self.cache.node_of(inode)))
     }
 
-    fn file_locks(&self) -> Vec<node::status::FileLock> {
+    fn file_locks(&self) -> Vec<control::FileLock> {
         self.locks().map_or(Vec::new(), |locks| locks.list())
     }
 

@@ -9,5 +9,6 @@ pub mod doctor;
 pub mod health;
 pub mod image;
 pub mod presence;
+pub mod stored_faults;
 pub mod text;
 pub mod volume;

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use control::Client;
-pub use node::error::ControlError;
+pub use control::ControlError;
 use rustix::io::Errno;
 
 use crate::error::LookupError;

@@ -5,7 +5,6 @@ use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Path, PathBuf};
 use std::{fmt, io};
 
-use fs_core::volume::atime::{AccessTimes, AtimePolicy};
 use rustix::fs::{AtFlags, CWD, StatxFlags};
 use support::proc;
 
@@ -73,17 +72,10 @@ impl Mount {
         has_option(&self.fs_options, "ro")
     }
 
-    /// The atime policy of this mount.
+    /// Whether this mount, as opposed to its filesystem, has the option `flag`.
     #[must_use]
-    pub fn access_times(&self) -> AccessTimes {
-        let policy = if has_option(&self.options, "noatime") {
-            AtimePolicy::Noatime
-        } else if has_option(&self.options, "relatime") {
-            AtimePolicy::Relatime
-        } else {
-            AtimePolicy::Strictatime
-        };
-        AccessTimes::new(policy, has_option(&self.options, "nodiratime"))
+    pub fn has_flag(&self, flag: &str) -> bool {
+        has_option(&self.options, flag)
     }
 
     /// Whether this is a lunfs mount, with or without a running daemon.
@@ -239,10 +231,8 @@ mod tests {
             parse(line.as_bytes()).remove(0)
         };
         assert!(mount("rw", "ro,user_id=0").is_fs_read_only() && !mount("ro", "rw,rootmode=ro").is_fs_read_only());
-        let times = |options: &str| mount(options, "rw").access_times();
-        assert_eq!(times("rw,relatime"), AccessTimes::new(AtimePolicy::Relatime, false));
-        assert_eq!(times("rw,nosuid,noatime"), AccessTimes::new(AtimePolicy::Noatime, false));
-        assert_eq!(times("rw,nodiratime"), AccessTimes::new(AtimePolicy::Strictatime, true));
+        assert!(mount("rw,nosuid,noatime", "rw").has_flag("noatime"));
+        assert!(!mount("rw,nodiratime", "rw,noatime").has_flag("noatime"));
     }
 
     #[test]

@@ -15,10 +15,10 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use block::ofd::{self, LockType};
-use node::linux::folders;
 use serde::{Deserialize, Serialize};
 use support::proc;
 use support::process::ProcessHandle;
+use support::runtime_files::folders;
 
 use crate::mountinfo::FsId;
 

@@ -4,9 +4,9 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use control::Command;
-use node::linux::progress;
 use serde::{Deserialize, Serialize};
 use support::proc;
+use support::progress;
 
 use crate::client::{ControlError, Daemon};
 use crate::connection;

@@ -5,7 +5,6 @@ use std::path::{Path, PathBuf};
 use block::probe::blkid;
 
 use crate::error::LookupError;
-pub use node::admin::probe;
 
 /// For each tag: its prefix, the directory of udev's links, and its name in blkid.
 const TAGS: [(&str, &str, &str); 4] = [

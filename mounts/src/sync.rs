@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use control::Command;
-use node::linux::progress;
 use rustix::io::Errno;
+use support::progress;
 
 use crate::client::{ControlError, Daemon};
 use crate::error::LookupError;

@@ -8,8 +8,8 @@ use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 use block::ofd::{self, LockType};
-use node::linux::folders;
 use serde::{Deserialize, Serialize};
+use support::runtime_files::folders;
 
 const EXTENSION: &str = "waiting";
 /// Two paths and the names of all nodes are shorter.
@@ -55,7 +55,8 @@ impl WaitingMount {
     fn publish_in(&self, folder: &Path) -> io::Result<WaitingNote> {
         std::fs::create_dir_all(folder)?;
         // A PID alone is not unique among the PID namespaces that share the directory.
-        let name = format!("{}-{}.{EXTENSION}", std::process::id(), node::linux::clock::now().0);
+        let now_ns = std::time::UNIX_EPOCH.elapsed().unwrap_or_default().as_nanos();
+        let name = format!("{}-{now_ns}.{EXTENSION}", std::process::id());
         let path = folder.join(name);
         // Mode 0600 keeps other users from locking the note first.
         let file = File::options().write(true).create_new(true).mode(0o600).open(&path)?;

@@ -152,55 +152,6 @@ pub(crate) const ROLLED_BACK: &str = "lacks writes that it had acknowledged: it 
     a snapshot. Attach the original disk. To use this one instead, stop the programs, unmount on all nodes \
     with umount -f, restore the snapshot again, and mount";
 
-/// How every release begins its refusal of a request that it cannot parse. Clients detect older daemons by it.
-pub const NOT_UNDERSTOOD: &str = "not understood";
-
-/// Why a control request to a daemon failed.
-#[derive(Debug, thiserror::Error)]
-pub enum ControlError {
-    /// No lunfs volume is mounted there.
-    #[error("{}: no lunfs volume is mounted there; give the mount point or the device of a mounted volume", spec.display())]
-    NotMounted {
-        /// The mount point or device as it was given.
-        spec: PathBuf,
-    },
-    /// The lookup of the mount failed.
-    #[error(transparent)]
-    Lookup(Box<dyn std::error::Error + Send + Sync>),
-    /// The control socket is unreachable.
-    #[error("cannot reach the daemon of {} through its control socket", device.display())]
-    Unreachable {
-        /// The daemon's device.
-        device: PathBuf,
-        /// The error from the operating system.
-        #[source]
-        source: io::Error,
-    },
-    /// The daemon's reply cannot be parsed.
-    #[error("cannot parse the reply of the daemon of {}: {problem}; use the lunfs release that mounted the volume", device.display())]
-    Foreign {
-        /// The daemon's device.
-        device: PathBuf,
-        /// What is wrong with the reply.
-        problem: String,
-    },
-    /// The daemon lacks the command.
-    #[error("the daemon of {} is older than lunfs 0.5.0; unmount the volume and mount it again, or install 0.5.0 and \
-         run 'lunfs restart' before you upgrade further", device.display())]
-    OldDaemon {
-        /// The daemon's device.
-        device: PathBuf,
-    },
-    /// The daemon refused the request.
-    #[error("{message}")]
-    Refused {
-        /// The error number.
-        errno: i32,
-        /// The daemon's message.
-        message: String,
-    },
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -11,4 +11,3 @@ pub mod fence;
 pub mod linux;
 pub mod mutants;
 pub mod runtime;
-pub mod status;

@@ -5,6 +5,8 @@ pub mod latency;
 pub mod log;
 pub mod proc;
 pub mod process;
+pub mod progress;
+pub mod runtime_files;
 pub mod shell;
 pub mod spill;
 pub mod units;

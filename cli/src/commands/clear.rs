@@ -96,7 +96,7 @@ fn on_disk(path: &Path) -> anyhow::Result<Cleared> {
             Err(error) => return Err(error.into()),
         };
         let hint = "cannot clear the records; if other nodes have reserved the disk, run the command on one of them";
-        mounts::faults::clear(&*device, area.as_ref(), &live).await.context(hint)
+        inspect::stored_faults::clear(&*device, area.as_ref(), &live).await.context(hint)
     })
 }
 

@@ -77,7 +77,7 @@ impl Run for Forget {
 fn remove_traces(daemon: &Daemon, node: &str) -> Vec<String> {
     let (place, shown) = (report::mount_point(daemon), escape(node.as_bytes()));
     let mut notes = Vec::new();
-    let overview = daemon.services().unwrap_or_else(|error| {
+    let overview = daemon.reply_to::<Overview>(control::Command::Services).unwrap_or_else(|error| {
         notes.push(format!("The services may still name the node: {:#}", anyhow!(error)));
         Overview::default()
     });

@@ -9,6 +9,7 @@ use control::{Command as Request, Grown};
 use fs_core::ops::device_size::Unreported;
 use fs_core::quota;
 use mounts::client::ResolvedSpec;
+use node::admin::capacity;
 use node::admin::offline::{Access, Offline};
 
 use super::{Command, Run};
@@ -62,7 +63,7 @@ impl Grow {
         };
         // This mount may free unlinked inodes. Quota accounting is on, so that their owners get the blocks credited.
         let volume = Offline::open(&device, Access::Change, quota::QuotaMode::Account)?;
-        let grown = volume.run(async |fs| Grown::with(fs, Unreported::Refuse).await)?;
+        let grown = volume.run(async |fs| capacity::grow(fs, Unreported::Refuse).await)?;
         volume.close()?;
         Ok(grown)
     }

@@ -8,6 +8,7 @@ use clap::{Args, ValueEnum};
 use control::{Command as Request, Journals as Answer};
 use fs_core::quota;
 use mounts::client::ResolvedSpec;
+use node::admin::capacity;
 use node::admin::offline::{Access, Offline};
 
 use super::{Command, Run};
@@ -69,7 +70,7 @@ impl JournalsCommand {
         let access = if add == 0 { Access::Read } else { Access::Change };
         // This mount may free unlinked inodes. Quota accounting is on, so that their owners get the blocks credited.
         let volume = Offline::open(&device, access, quota::QuotaMode::Account)?;
-        let answer = volume.run(async |fs| Answer::of(fs, add).await)?;
+        let answer = volume.run(async |fs| capacity::add_journals(fs, add).await)?;
         volume.close()?;
         Ok(answer)
     }

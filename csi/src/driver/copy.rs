@@ -4,7 +4,8 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::path::Path;
 
 use control::Command;
-use control::copy::{INODES_MAX, NAME, PAUSE_MAX, Report, State};
+use control::copy::{Report, State};
+use fs_core::fs::tree_copy::{INODES_MAX, NAME, PAUSE_MAX};
 use fuse::quota::directory as quota;
 use mounts::client::ControlError;
 use rustix::fs::RenameFlags;

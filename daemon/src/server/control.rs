@@ -12,7 +12,7 @@ use cluster::engine::notice::Notice;
 use control::loss::Affected;
 use control::symptoms::Symptoms;
 use control::{
-    Command, ErrorReply, Grown, Journals, LINE_MAX_BYTES, Outcome, Request, Response, Space, Trimmed, VERSION, Volume,
+    Command, ErrorReply, LINE_MAX_BYTES, NOT_UNDERSTOOD, Outcome, Request, Response, Space, Trimmed, VERSION, Volume,
     WaitingRequest,
 };
 use fs_core::error::{FsError, one_line};
@@ -25,7 +25,7 @@ use fuse_mount::bounded::{self, UnmountInterrupt};
 use fuse_mount::takeover::{SyncCheck, Tracker};
 use futures_util::future::{Either, OptionFuture, join, select};
 use mounts::restart::Takeover;
-use node::error::NOT_UNDERSTOOD;
+use node::admin::capacity;
 use node::runtime::ClusterHandle;
 use rustix::io::Errno;
 use serde::Serialize;
@@ -177,7 +177,7 @@ impl ControlServer {
             Command::Evict { node } => reply(self.cluster()?.confirm_dead(&node).await?),
             Command::Freeze => reply(self.until_unmounting(self.freeze(client)).await?),
             Command::Thaw => reply(self.thaw().await?),
-            Command::Journals { add } => reply(self.until_unmounting(Journals::of(&self.fs, add)).await?),
+            Command::Journals { add } => reply(self.until_unmounting(capacity::add_journals(&self.fs, add)).await?),
             Command::Label { label } => reply(self.until_unmounting(self.set_label(&label)).await?),
             Command::Trim { start_bytes, len_bytes, min_bytes } => {
                 let trim = self.fs.trim(start_bytes, len_bytes, min_bytes, Capabilities::ALL, &is_awaited);
@@ -189,7 +189,10 @@ impl ControlServer {
             }
             Command::Service { request } => reply(self.services.handle(request).await?),
             Command::Services => reply(self.services.overview(is_root).await?),
-            Command::EditServices { edit, dry_run } => reply(self.services.edit(&edit, dry_run).await?),
+            Command::EditServices { edit, dry_run } => {
+                let edit = serde_json::from_value(edit).map_err(not_understood)?;
+                reply(self.services.edit(&edit, dry_run).await?)
+            }
             Command::RotateKey { reset } => reply(self.cluster()?.rotate_key(reset).await?),
             Command::RequestCounts => reply(self.requests.counts()),
             Command::Activity => reply(activity::activity(&self.fs, &self.requests)),
@@ -267,7 +270,7 @@ impl ControlServer {
             Command::TestFencing { node } => reply(self.cluster()?.test_fencing(&node).await?),
             Command::Grow { assume_rescanned } => {
                 let unreported = if assume_rescanned { Unreported::AssumeRescanned } else { Unreported::Refuse };
-                reply(self.until_unmounting(Grown::with(&self.fs, unreported)).await?)
+                reply(self.until_unmounting(capacity::grow(&self.fs, unreported)).await?)
             }
             Command::Commit { is_sync: false } => reply(self.until_unmounting(self.fs.commit()).await?),
             Command::Commit { is_sync: true } => {

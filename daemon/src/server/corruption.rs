@@ -11,7 +11,8 @@ use fs_core::format::repair_state::RepairState;
 use fs_core::fs::{Fs, Replay};
 use fs_core::glock::service::{Kind, Name};
 use futures_util::future::OptionFuture;
-use mounts::faults::{corruption, now_s, shortened};
+use mounts::faults::{now_s, shortened};
+use node::admin::corruption;
 use node::runtime::ClusterHandle;
 use tokio::sync::OnceCell;
 

@@ -21,10 +21,10 @@ use std::sync::Arc;
 
 use mounts::waiting::{WaitingMount, WaitingNote};
 use node::error::MountError;
-use node::linux::progress;
 use parking_lot::Mutex;
 use rustix::event::{PollFd, PollFlags, Timespec};
 use support::proc;
+use support::progress;
 use tokio::io::AsyncReadExt;
 use tokio::net::unix::pipe;
 use tokio::signal::unix::{SignalKind, signal};

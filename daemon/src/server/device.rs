@@ -11,8 +11,9 @@ use block::device::BlockDevice;
 use fs_core::format::superblock::{self, Superblock};
 use fs_core::fs::Replay;
 use mounts::{mountinfo, spec};
-use node::linux::{copies, progress};
+use node::linux::copies;
 use node::runtime::Durable;
+use support::progress;
 
 use super::plan::MountPaths;
 use super::registry::{Record, Registered, State};

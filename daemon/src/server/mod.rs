@@ -15,7 +15,8 @@ pub use node::admin::foreign;
 use node::admin::runtime;
 pub use node::linux::boot::{DISKS as BOOT_DISKS, NEW_DISKS};
 use node::linux::layers::DeviceStack;
-use node::linux::{self, boot, progress};
+use node::linux::{self, boot};
+use support::progress;
 
 use crate::error::{DaemonError, status};
 use crate::guardian::machine::Backoff;

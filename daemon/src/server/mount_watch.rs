@@ -19,6 +19,7 @@ use std::time::Duration;
 
 use fs_core::error::{FsError, one_line};
 use fs_core::fs::Fs;
+use fs_core::volume::atime::{AccessTimes, AtimePolicy};
 use fuse_mount::own_mount::MountCall;
 use mounts::mountinfo::{self, FsId, Mount};
 use support::proc;
@@ -115,7 +116,7 @@ async fn apply(volume: &Fs, fs: FsId, mount_id: u32, was_seen: bool) -> bool {
     };
     // Bind mounts have their own atime flags, but a FUSE request does not identify its mount.
     if let Some(mount) = of_fs().find(|mount| mount.id == mount_id) {
-        volume.set_access_times(mount.access_times());
+        volume.set_access_times(access_times(|flag| mount.has_flag(flag)));
     }
     apply_read_only(volume, any).await;
     true
@@ -144,5 +145,30 @@ async fn apply_read_only(volume: &Fs, mount: &Mount) {
         // A frozen volume does not change, and the thaw triggers another attempt.
         Err(FsError::Frozen) => {}
         Err(error) => tracing::warn!("cannot apply the remount to the volume: {}", one_line(&error)),
+    }
+}
+
+/// The atime policy that the flags of a mount select.
+fn access_times(has_flag: impl Fn(&str) -> bool) -> AccessTimes {
+    let policy = if has_flag("noatime") {
+        AtimePolicy::Noatime
+    } else if has_flag("relatime") {
+        AtimePolicy::Relatime
+    } else {
+        AtimePolicy::Strictatime
+    };
+    AccessTimes::new(policy, has_flag("nodiratime"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_mount_without_a_policy_flag_has_strict_access_times() {
+        let times = |set: &str| access_times(|flag| flag == set);
+        assert_eq!(times("relatime"), AccessTimes::new(AtimePolicy::Relatime, false));
+        assert_eq!(times("noatime"), AccessTimes::new(AtimePolicy::Noatime, false));
+        assert_eq!(times("nodiratime"), AccessTimes::new(AtimePolicy::Strictatime, true));
     }
 }

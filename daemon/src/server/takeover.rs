@@ -22,12 +22,13 @@ use mounts::mountinfo::FsId;
 use mounts::registry::StandbyMarker;
 use mounts::restart::Takeover as Report;
 use node::linux::clock::now;
-use node::linux::{progress, waiting};
+use node::linux::waiting;
 use parking_lot::Mutex;
 use reclaim::{Reclaimed, Reclaimer};
 use rustix::fs::FileType;
 use rustix::io::FdFlags;
 use serde::{Deserialize, Serialize};
+use support::progress;
 use tokio::runtime::Runtime;
 
 use super::directory_locks::Revocation;

@@ -50,7 +50,7 @@ pub(crate) fn wait_for_killed(point: &Path) -> Result<(), DaemonError> {
         mountinfo::at(&mounts, point).filter(|mount| mount.is_ours()).and_then(|mount| Registered::of(mount.fs));
     if let Some(daemon) = daemon.filter(|daemon| fuse::is_killed(daemon.record.pid)) {
         let reason = format!("for the killed daemon of this mount point (PID {}) to exit", daemon.record.pid);
-        let _reporting = node::linux::progress::report(move || Some(reason.clone()));
+        let _reporting = support::progress::report(move || Some(reason.clone()));
         daemon.wait().map_err(DaemonError::system("waiting for the previous daemon to exit"))?;
     }
     Ok(())

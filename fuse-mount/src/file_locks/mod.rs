@@ -24,6 +24,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
+use control::{FileLock, LockCall};
 use dlm::{Class, LockId, Mode, Output, RangeAnswer, Refusal, RequestFlags, ResourceName};
 use fs_core::fs::Fs;
 use fs_core::types::fast::HashMap;
@@ -32,7 +33,6 @@ use grace::Grace;
 use node::runtime::Gate;
 use node::runtime::member::Member;
 use node::runtime::platform::Clock;
-use node::status::{FileLock, LockCall};
 use parking_lot::Mutex;
 use tokio::sync::OnceCell;
 

@@ -165,7 +165,7 @@ async fn recorded_faults(
     let found = match daemon.map(crate::health::faults::of_daemon) {
         Some(found) => found,
         None => {
-            let read = mounts::faults::read(device, area, &presence::live_ids(nodes)).await;
+            let read = crate::stored_faults::read(device, area, &presence::live_ids(nodes)).await;
             read.unwrap_or_else(|error| Faults::unknown(error.to_string())).escaped(escape)
         }
     };

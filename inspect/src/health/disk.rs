@@ -8,7 +8,7 @@ use block::device::BlockDevice;
 use cluster::area::Area;
 use cluster::area::survey::Survey;
 use control::faults::Faults;
-use control::roster::Roster;
+use control::roster::{Offline, Roster};
 use fs_core::format::log::{LogHeader, Writer};
 use fs_core::journal::head;
 
@@ -90,7 +90,7 @@ impl DiskStatus {
         self.problems.extend(problems);
         self.read_journals(&volume).await;
         self.problems.extend(roster::problems(&self.roster, &self.device));
-        let read = mounts::faults::read(&*device, usable_area.as_ref(), &presence::live_ids(&self.nodes)).await;
+        let read = crate::stored_faults::read(&*device, usable_area.as_ref(), &presence::live_ids(&self.nodes)).await;
         self.faults = read.unwrap_or_else(|error| Faults::unknown(error.to_string())).escaped(escape);
         // A repair also sets the corruption flag, and has been reported above.
         self.faults.is_corrupt &= !volume.superblock.is_being_repaired();
@@ -205,7 +205,14 @@ async fn read_roster(area: &Area, survey: &Survey, nodes: &[Node]) -> anyhow::Re
     let mut roster = Roster::default();
     let stored = presence::roster(area, survey).await?;
     let offline = stored.absent().filter(|absent| nodes.iter().all(|node| node.descriptor.name != absent.name));
-    roster.offline = offline.map(Into::into).collect();
+    roster.offline = offline
+        .map(|it| Offline {
+            name: it.name,
+            has_failed: it.has_failed,
+            since_s: it.since_s,
+            version: it.version.to_string(),
+        })
+        .collect();
     for node in nodes {
         roster.versions.extend(area.version_of(node.id).await?.map(|it| (node.id.to_string(), it.to_string())));
     }

@@ -19,7 +19,7 @@ impl Services {
     /// Queries the services of `daemon`. Only invalid definitions count as an error. After any other error, the daemon
     /// has no services, or the status of the nodes explains it.
     pub(crate) fn of(daemon: &Daemon) -> Self {
-        match daemon.services() {
+        match daemon.reply_to(control::Command::Services) {
             Ok(overview) => Self { overview, ..Self::default() },
             Err(ControlError::Refused { errno, message }) if errno == Errno::BADMSG.raw_os_error() => {
                 Self { error: Some(message), ..Self::default() }

@@ -2,9 +2,9 @@
 
 use cluster::area::keys::ORIGINAL;
 use cluster::engine::notice::Notice;
+use control::ErrorReply;
 
 use crate::runtime::ClusterHandle;
-use crate::status::ErrorReply;
 
 impl ClusterHandle {
     /// Makes all members use a random key, or with `reset` the one that the volume was made with.

@@ -1,6 +1,8 @@
 //! Opens a volume for one node or one command.
 
 pub mod adopt;
+pub mod capacity;
+pub mod corruption;
 mod key;
 pub mod offline;
 

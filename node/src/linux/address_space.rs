@@ -16,8 +16,7 @@ use std::time::{Duration, Instant};
 use block::ofd::{self, LockType, Range};
 use cluster::area::descriptor::HostProcess;
 use rustix::mm::{Advice, MapFlags, ProtFlags, madvise, mmap};
-
-use super::folders;
+use support::runtime_files::folders;
 
 const POLL: Duration = Duration::from_millis(5);
 const WARN_EVERY: Duration = Duration::from_secs(10);

@@ -8,8 +8,7 @@ use std::time::{Duration, Instant};
 
 use block::device::IoBuf;
 use support::proc;
-
-use crate::linux::progress;
+use support::progress;
 
 /// Below this uptime, other machines may still be booting too.
 const RECENT: Duration = Duration::from_secs(300);

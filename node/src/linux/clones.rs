@@ -5,12 +5,12 @@ use std::net::IpAddr;
 
 use cluster::area::descriptor::{ADDRESS_COUNT_MAX, HostProcess, NodeDescriptor};
 use cluster::area::survey::Survey;
+use support::progress;
 
 use crate::error::MountError;
 use crate::fence::machine::MachineId;
 use crate::fence::same_host::host_of;
 use crate::linux::clock::now;
-use crate::linux::progress;
 use crate::linux::twins::TwinWatch;
 use crate::runtime::member::{Member, Settings};
 

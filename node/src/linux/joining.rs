@@ -16,6 +16,7 @@ use std::sync::Arc;
 use block::device::BlockDevice;
 use cluster::area::seal::Flaw;
 use cluster::area::{Area, AreaError, Extent};
+use support::progress;
 
 use super::addresses::{self, Interfaces};
 use super::area_location::{area_of, mount_error, unless_absent};
@@ -23,7 +24,7 @@ use super::disk_gone::SysfsEntry;
 use super::fence::reserve::{ConflictRetry, Reserver};
 use super::in_flight::NotedDevice;
 use super::layers::{DeviceStack, PrivateLayer};
-use super::{Identity, clock, clones, member, non_member, progress, reverts, waiting};
+use super::{Identity, clock, clones, member, non_member, reverts, waiting};
 use crate::error::{MountError, REPAIR_NODE_PREFIX};
 use crate::runtime::member::{Member, Settings};
 use crate::runtime::{ClusterNode, Frontend, JoinError, Terms};

@@ -21,7 +21,6 @@ mod non_member;
 pub mod pause_notes;
 mod pauses;
 pub mod ports;
-pub mod progress;
 pub mod reachability;
 mod reverts;
 mod socket;
@@ -29,22 +28,10 @@ pub mod supervisors;
 mod twins;
 pub mod waiting;
 
-use std::path::{Path, PathBuf};
-
 pub(crate) use area_location::area_of;
 pub use area_location::find_area;
 pub use identity::Identity;
 pub use non_member::{refuse_if_used, watch_for_other_nodes};
-
-/// The directories that can hold the runtime files of daemons: `/run/lunfs`, then that of a user without access to it.
-#[must_use]
-pub fn folders() -> Vec<PathBuf> {
-    let mut folders = vec![PathBuf::from("/run/lunfs")];
-    if let Some(own) = std::env::var_os("XDG_RUNTIME_DIR").filter(|own| Path::new(own).is_absolute()) {
-        folders.push(Path::new(&own).join("lunfs"));
-    }
-    folders
-}
 
 /// Random bits that differ for each process.
 fn random() -> u64 {

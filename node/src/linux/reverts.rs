@@ -9,9 +9,9 @@ use std::time::Duration;
 use cluster::area::Area;
 use cluster::area::descriptor::HostProcess;
 use cluster::times::Lease;
+use support::progress;
 
 use super::non_member::advanced;
-use super::progress;
 use crate::error::MountError;
 use crate::fence::FenceError;
 use crate::fence::same_host::SameHostFence;

@@ -46,7 +46,7 @@ impl Sockets {
                 match Self::bind_at(SocketAddr::new(ip, candidate)) {
                     Ok(sockets) => {
                         if wants_default && candidate == 0 {
-                            crate::linux::progress::warn(&format!(
+                            support::progress::warn(&format!(
                                 "all default ports are in use; listening on port {}, which a firewall may block. \
                                  Choose a port with -o port=N",
                                 sockets.port()

@@ -10,8 +10,8 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use cluster::area::descriptor::HostProcess;
+use support::runtime_files::folders;
 
-use super::folders;
 use crate::fence::same_host::host_of;
 
 const POLL: Duration = Duration::from_millis(5);

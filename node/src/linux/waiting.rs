@@ -6,9 +6,9 @@ use std::time::Duration;
 use cluster::engine::status::{MembershipRole, PeerStatus};
 use cluster::id::Span;
 use fs_core::glock::service::Name;
+use support::progress::{self, Reporting};
 
 use crate::linux::clock::now;
-use crate::linux::progress::{self, Reporting};
 use crate::runtime::lifecycle::Phase;
 use crate::runtime::member::{self, Member};
 use crate::runtime::{ClusterNode, Core};

@@ -5,11 +5,11 @@ use std::sync::Arc;
 
 use cluster::epoch::Epoch;
 use cluster::id::NodeId;
+use control::FileLock;
 use fs_core::glock::service::{CacheInvalidation, Done, NoInvalidation};
 
 use super::member::Member;
 use super::{Durable, Gate};
-use crate::status::FileLock;
 
 /// The layer above the filesystem that serves programs; for a mount, FUSE and the kernel. The defaults describe a
 /// frontend that caches nothing and has no file locks.

@@ -7,6 +7,7 @@ use std::time::Duration;
 use cluster::area::Area;
 use cluster::engine::io as membership;
 use cluster::engine::status::{MembershipRole, PeerStatus};
+use control::{ErrorReply, Fencing, Locks, NodeState, NodeStatus, Nodes, Wait, WaitingRequest};
 use fs_core::fs::Fs;
 use fs_core::glock::service::{Kind, Name};
 use futures_util::future::join_all;
@@ -15,7 +16,6 @@ use rustix::io::Errno;
 use super::Core;
 use crate::engine::io::Input;
 use crate::runtime::member::Member;
-use crate::status::{ErrorReply, Fencing, Locks, NodeState, NodeStatus, Nodes, Wait, WaitingRequest};
 
 /// How long to wait for the journals of the nodes, before the last known ones are listed.
 const JOURNALS_MAX: Duration = Duration::from_secs(1);

@@ -6,12 +6,12 @@
 
 use std::time::Duration;
 
+use control::ErrorReply;
 use dlm::{Class, ResourceName};
 use fs_core::error::one_line;
 use rustix::io::Errno;
 
 use super::ClusterHandle;
-use crate::status::ErrorReply;
 
 pub(super) const LOCK: ResourceName = ResourceName { class: Class(48), number: 0, generation: 0 };
 /// How long the lock, or the members' reports of one step, may take.

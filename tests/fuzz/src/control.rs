@@ -41,7 +41,10 @@ fn seeds() -> Vec<Vec<u8>> {
         Command::Trim { start_bytes: 0, len_bytes: u64::MAX, min_bytes: 4096 },
     ];
     commands.extend(
-        edits.into_iter().chain(changes.map(Edit::Change)).map(|edit| Command::EditServices { edit, dry_run: false }),
+        edits
+            .into_iter()
+            .chain(changes.map(Edit::Change))
+            .map(|edit| Command::EditServices { edit: json!(edit), dry_run: false }),
     );
     let outcomes = [
         Outcome::Result(json!(control::Grown { added_bytes: 1, size_bytes: 2 })),
@@ -57,18 +60,28 @@ fn assert_round_trip<T: Serialize + DeserializeOwned + PartialEq + Debug>(value:
 
 fn run(line: &[u8]) {
     if let Ok(request) = from_slice::<Request>(line) {
-        assert_round_trip(&request);
-        validate(request.command);
+        validate(request);
     } else {
         drop(from_slice::<Response>(line));
     }
 }
 
-fn validate(command: Command) {
-    match command {
-        Command::SetFencing { methods } => drop(node::linux::fence::methods::parse(&methods)),
-        Command::EditServices { edit: Edit::Add(spec), .. } => drop(spec.validate()),
-        Command::EditServices { edit: Edit::Change(change), .. } => {
+fn validate(request: Request) {
+    // An edit is any JSON value, and a float in it need not survive a round trip.
+    if let Command::EditServices { edit, .. } = request.command {
+        return serde_json::from_value(edit).into_iter().for_each(validate_edit);
+    }
+    assert_round_trip(&request);
+    if let Command::SetFencing { methods } = request.command {
+        drop(node::linux::fence::methods::parse(&methods));
+    }
+}
+
+fn validate_edit(edit: Edit) {
+    assert_round_trip(&edit);
+    match edit {
+        Edit::Add(spec) => drop(spec.validate()),
+        Edit::Change(change) => {
             // Every node must be able to read the catalog that an accepted change stores.
             let Ok(catalog) = Catalog::default().with(&change) else { return };
             let Ok(stored) = catalog.encode() else { return };

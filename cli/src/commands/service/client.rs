@@ -4,7 +4,7 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::Duration;
 
 use anyhow::bail;
-use control::NodeState;
+use control::{Command, NodeState};
 use mounts::client::Daemon;
 use service::admin::{Overview, Plan};
 use service::catalog::Rejection;
@@ -17,7 +17,7 @@ use crate::output::escape;
 pub(super) const NOTICE_AFTER: Duration = Duration::from_secs(5);
 
 pub(super) fn fetch(daemon: &Daemon) -> anyhow::Result<Overview> {
-    Ok(daemon.services()?)
+    Ok(daemon.reply_to(Command::Services)?)
 }
 
 /// Stores `edit`, or only reviews it. It is refused while a failed node blocks the volume, because it would take effect
@@ -28,7 +28,7 @@ pub(crate) fn submit(daemon: &Daemon, edit: &Edit, dry_run: bool) -> anyhow::Res
         let name = escape(node.name.as_bytes());
         bail!("node {name} has failed and is not fenced, so nothing was changed; 'lunfs status' says what to do");
     }
-    let outcome = std::thread::scope(|scope| {
+    let outcome: Result<Plan, Rejection> = std::thread::scope(|scope| {
         let (_running, ended) = mpsc::channel::<()>();
         scope.spawn(move || {
             if ended.recv_timeout(NOTICE_AFTER) == Err(RecvTimeoutError::Timeout) {
@@ -36,7 +36,7 @@ pub(crate) fn submit(daemon: &Daemon, edit: &Edit, dry_run: bool) -> anyhow::Res
                 eprintln!("lunfs: waiting for a service to stop or a node to reply; see 'lunfs status'{warning}");
             }
         });
-        daemon.edit_services(edit, dry_run)
+        daemon.reply_to(Command::EditServices { edit: serde_json::json!(edit), dry_run })
     })?;
     let is_stored = match &outcome {
         Ok(plan) => !matches!(edit, Edit::Apply { .. }) || plan.effects.iter().any(|it| it.1 != Effect::Unchanged),

@@ -64,7 +64,7 @@ struct Link {
 
 /// The possible paths of the socket. A file beside it has the keeper's PID.
 fn sockets(fs: FsId) -> impl Iterator<Item = PathBuf> {
-    node::linux::folders().into_iter().map(move |folder| folder.join(format!("{fs}.keeper")))
+    support::runtime_files::folders().into_iter().map(move |folder| folder.join(format!("{fs}.keeper")))
 }
 
 fn pid_file(socket: &Path) -> PathBuf {

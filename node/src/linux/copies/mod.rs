@@ -10,8 +10,9 @@ use std::sync::Arc;
 use block::device::{BlockDevice, DeviceError};
 use cluster::area::Area;
 use cluster::area::lineage::DiskLineage;
+use support::progress;
 
-use super::{find_area, progress};
+use super::find_area;
 use crate::error::{MountError, ROLLED_BACK};
 use crate::runtime::Durable;
 pub use devices::with_uuid;

@@ -1,10 +1,11 @@
 //! The fencing commands of the control socket.
 
+use control::ErrorReply;
+use control::fence::{FenceReport, FenceTest};
 use rustix::io::Errno;
 
 use super::{FencingMember, methods};
 use crate::runtime::ClusterHandle;
-use crate::status::{ErrorReply, FenceReport, FenceTest};
 
 impl ClusterHandle {
     fn fencing_member(&self) -> Result<FencingMember, ErrorReply> {

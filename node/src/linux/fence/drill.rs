@@ -17,6 +17,8 @@ use cluster::area::ring::Event;
 use cluster::engine::status::{MembershipRole, PeerStatus};
 use cluster::epoch::{Epoch, FencingConfirmation};
 use cluster::id::{NodeId, Nonce, SlotNo};
+use control::ErrorReply;
+use control::fence::FenceTest;
 use futures_util::future::join_all;
 use parking_lot::Mutex;
 use rustix::io::Errno;
@@ -26,8 +28,6 @@ use super::FencingMember;
 use crate::linux::clock::now;
 use crate::linux::reachability;
 use crate::runtime::member::address;
-use crate::status::ErrorReply;
-use crate::status::FenceTest;
 
 /// Longest simulated hang without a watchdog: eviction, and two actions of a slow agent.
 const HANG_MAX: Duration = Duration::from_secs(900);

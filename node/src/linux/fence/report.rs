@@ -6,13 +6,13 @@ use std::path::Path;
 use cluster::area::descriptor::{Fences, NodeDescriptor};
 use cluster::engine::status::{MembershipRole, PeerStatus};
 use cluster::id::Span;
+use control::Fencing;
+use control::fence::{Coverage, FenceReport};
 
 use super::setup::Choice;
 use super::{AGENT, RESERVATION, WATCHDOG, host_file, methods};
 use crate::linux::clock::now;
 use crate::linux::fence::FencingMember;
-use crate::status::Fencing;
-use crate::status::{Coverage, FenceReport};
 
 const REBOOT: &str = "reboot";
 

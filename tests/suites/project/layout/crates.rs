@@ -49,6 +49,7 @@ fn independent_crates_stay_independent() {
     let dependencies = dependencies();
     for (name, others) in [
         ("control", &["fs-core", "node"][..]),
+        ("mounts", &["fs-core", "node"]),
         ("monitor", &["fs-core", "node", "fuse"]),
         ("csi", &["fuse-mount"]),
         ("inspect", &["fuse-mount"]),

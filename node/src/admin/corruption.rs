@@ -1,4 +1,5 @@
-//! The corrupt blocks that nodes have detected, as JSON in the note of the repair state.
+//! The corrupt blocks that nodes have detected, as JSON in the note of the repair state. The repair that resets
+//! the flag also removes them.
 
 use block::device::{BlockDevice, DeviceError};
 use control::faults::{Corruption, Faults};
