@@ -30,13 +30,6 @@ pub struct ProgramLock {
     pub lock: FileLock,
 }
 
-impl ProgramLock {
-    #[must_use]
-    pub const fn new(node: String, program: Option<String>, lock: FileLock) -> Self {
-        Self { node, program, lock }
-    }
-}
-
 impl Client {
     /// The file locks of all nodes, or only those of `inode`. The daemon waits for its peers for at most a second.
     ///

@@ -145,19 +145,13 @@ impl Collector {
         }
     }
 
-    /// The data behind the status page and the terminal view. [`Snapshot`] is released, and so cannot gain the usage.
-    #[must_use]
-    pub fn snapshot_with_usage(&self) -> (Snapshot, Usage) {
-        self.usage.refresh();
-        (self.snapshot(), self.usage.finish().flatten().unwrap_or_default())
-    }
-
-    /// The data behind the status page and the terminal view, except the programs and the disk requests of each node.
+    /// The data behind the status page and the terminal view.
     #[must_use]
     pub fn snapshot(&self) -> Snapshot {
         self.space.refresh();
         self.contention.refresh();
         self.events.refresh();
+        self.usage.refresh();
         let status = self.status();
         let (locks, node_rates) = self.contention.finish_or_last().flatten().unwrap_or_default();
         let space = self.space.finish_or_last().flatten();
@@ -171,6 +165,7 @@ impl Collector {
             locks,
             paths_hidden: false,
             events: events.unwrap_or_default(),
+            usage: self.usage.finish().flatten().unwrap_or_default(),
         }
     }
 }

@@ -278,9 +278,11 @@ mod tests {
 
     fn text(mount_point: &str) -> String {
         let source = TestSource::default();
-        let mut symptoms = Symptoms::default();
-        symptoms.memory = Some(Memory::default());
-        symptoms.shipped_calls = Some(control::symptoms::ShippedCalls::default());
+        let symptoms = Symptoms {
+            memory: Some(Memory::default()),
+            shipped_calls: Some(Default::default()),
+            ..Symptoms::default()
+        };
         let measurements = Measurements {
             status: source.status(),
             space: source.space(),

@@ -4,7 +4,10 @@ use std::collections::BTreeMap;
 
 use control::activity::{Activity, ContendedLock, Contention};
 use control::faults::Faults;
+use control::quotas::QuotaUsage;
 use control::roster::Roster;
+use control::symptoms::Symptoms;
+use control::usage::Usage;
 use serde::Serialize;
 
 use crate::rates::{NodeRates, Sample};
@@ -24,36 +27,20 @@ pub trait Source: Send + Sync + 'static {
     /// The latest events of the cluster, oldest first.
     fn events(&self) -> Option<Vec<Event>>;
     /// The faults on record, with their paths and processes.
-    fn faults(&self) -> Option<Faults> {
-        None
-    }
-    /// The memory use of the daemon.
-    fn memory(&self) -> Option<control::symptoms::Memory> {
-        None
-    }
+    fn faults(&self) -> Option<Faults>;
     /// The memory use and the latest scrub.
-    fn symptoms(&self) -> Option<control::symptoms::Symptoms> {
-        Some(control::symptoms::Symptoms { memory: Some(self.memory()?), ..Default::default() })
-    }
+    fn symptoms(&self) -> Option<Symptoms>;
     /// The busiest programs and the disk requests of all nodes.
-    fn usage(&self) -> Option<control::usage::Usage> {
-        None
-    }
+    fn usage(&self) -> Option<Usage>;
     /// The fullest quotas.
-    fn quotas(&self) -> Option<Vec<control::quotas::QuotaUsage>> {
-        None
-    }
+    fn quotas(&self) -> Option<Vec<QuotaUsage>>;
     /// The versions, the offline nodes and the counters of service events.
-    fn roster(&self) -> Option<Roster> {
-        None
-    }
+    fn roster(&self) -> Option<Roster>;
     /// For each service, whether it is running and ready on this node. It must not wait for another node.
     ///
     /// # Errors
     /// The reason why this node serves no service.
-    fn readiness(&self) -> Result<BTreeMap<String, bool>, String> {
-        Err("this node runs no services".to_owned())
-    }
+    fn readiness(&self) -> Result<BTreeMap<String, bool>, String>;
 }
 
 /// The health of a volume as one node sees it, from best to worst.
@@ -228,11 +215,15 @@ pub struct Snapshot {
     pub paths_hidden: bool,
     /// The last known events, oldest first.
     pub events: Vec<Event>,
+    /// The busiest programs and the disk requests of all nodes. In JSON they stand beside the snapshot.
+    #[serde(skip)]
+    pub usage: Usage,
 }
 
 impl Snapshot {
     pub(crate) fn hide_paths(&mut self) {
         self.paths_hidden = true;
+        self.usage.hide_names();
         for lock in &mut self.locks {
             lock.path = None;
         }

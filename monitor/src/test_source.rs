@@ -1,9 +1,14 @@
 //! A source with fixed data, for the tests of the views.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use control::activity::{Activity, ContendedLock, Contention, Holder, Latency, Waiter};
+use control::faults::Faults;
+use control::quotas::QuotaUsage;
+use control::roster::Roster;
+use control::symptoms::Symptoms;
 use control::usage::{Program, Usage};
 
 use crate::snapshot::{Event, Health, Node, Source, Space, Status};
@@ -68,6 +73,26 @@ impl Source for TestSource {
             ..Program::default()
         };
         Some(Usage { programs: vec![program], ..Usage::default() })
+    }
+
+    fn faults(&self) -> Option<Faults> {
+        None
+    }
+
+    fn symptoms(&self) -> Option<Symptoms> {
+        None
+    }
+
+    fn quotas(&self) -> Option<Vec<QuotaUsage>> {
+        None
+    }
+
+    fn roster(&self) -> Option<Roster> {
+        None
+    }
+
+    fn readiness(&self) -> Result<BTreeMap<String, bool>, String> {
+        Err("this node runs no services".to_owned())
     }
 
     fn events(&self) -> Option<Vec<Event>> {

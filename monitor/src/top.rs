@@ -3,8 +3,7 @@
 use std::time::Duration;
 
 use control::activity::ContendedLock;
-use control::usage::{Program, Usage};
-use ratatui::Frame;
+use control::usage::Program;
 use ratatui::buffer::Buffer;
 use ratatui::layout::Constraint::{Fill, Length};
 use ratatui::layout::{Constraint, Layout, Rect};
@@ -23,16 +22,11 @@ const PROGRAM_WIDTH_MAX: usize = 15;
 /// An older snapshot is marked.
 const STALE_AFTER: Duration = Duration::from_secs(3);
 
-/// Draws one frame of a snapshot that was taken `age` ago, without programs and disk requests.
-pub fn draw(frame: &mut Frame<'_>, snapshot: &Snapshot, age: Duration, has_color: bool) {
-    render(frame.buffer_mut(), snapshot, &Usage::default(), age, has_color);
-}
-
 /// One screen as plain text, without its last line, which explains the keys.
 #[must_use]
-pub fn text(snapshot: &Snapshot, usage: &Usage) -> String {
+pub fn text(snapshot: &Snapshot) -> String {
     let mut buffer = Buffer::empty(TEXT_AREA);
-    render(&mut buffer, snapshot, usage, Duration::ZERO, false);
+    render(&mut buffer, snapshot, Duration::ZERO, false);
     let mut lines = Vec::new();
     for y in 0..TEXT_AREA.height - 1 {
         let mut line = String::new();
@@ -49,7 +43,7 @@ pub fn text(snapshot: &Snapshot, usage: &Usage) -> String {
 }
 
 /// Fills `buffer` with a snapshot that was taken `age` ago.
-pub fn render(buffer: &mut Buffer, snapshot: &Snapshot, usage: &Usage, age: Duration, has_color: bool) {
+pub fn render(buffer: &mut Buffer, snapshot: &Snapshot, age: Duration, has_color: bool) {
     let status = &snapshot.status;
     let width = usize::from(buffer.area.width).max(1);
     // Wrapping at words can take one more line.
@@ -61,7 +55,7 @@ pub fn render(buffer: &mut Buffer, snapshot: &Snapshot, usage: &Usage, age: Dura
         length(problem_lines.min(PROBLEM_LINES_MAX)),
         Length(4),
         table_height(status.nodes.len()),
-        table_height(usage.programs.len()),
+        table_height(snapshot.usage.programs.len()),
         Fill(1),
         Length(1),
     ])
@@ -81,9 +75,9 @@ pub fn render(buffer: &mut Buffer, snapshot: &Snapshot, usage: &Usage, age: Dura
     Line::from(vec![place.bold(), health, rest.into()]).render(title, buffer);
     Paragraph::new(status.problems.join("\n")).wrap(Wrap { trim: true }).render(problems, buffer);
     Paragraph::new(snapshot.history.last().map(local_activity).unwrap_or_default()).render(local, buffer);
-    node_table(snapshot, usage, width).render(nodes, buffer);
+    node_table(snapshot, width).render(nodes, buffer);
     let programs = Rect { height: programs.height.saturating_sub(1), ..programs };
-    program_table(snapshot, usage, width).render(programs, buffer);
+    program_table(snapshot, width).render(programs, buffer);
     lock_table(snapshot, width).render(contended, buffer);
     "q: quit   WAIT: share of the last second   WAITING: averaged over 10 s".dim().render(help, buffer);
 }
@@ -123,12 +117,12 @@ fn short_name(name: &str, nodes: &[Node], width: usize) -> String {
     tail(host.map_or(name, |(host, _)| host), width)
 }
 
-fn node_table<'a>(snapshot: &Snapshot, usage: &Usage, width: usize) -> Table<'a> {
+fn node_table<'a>(snapshot: &Snapshot, width: usize) -> Table<'a> {
     // The other columns with their gaps, and the mark of this node.
     let name_width = width.saturating_sub(67);
     let rows = snapshot.status.nodes.iter().map(|node| {
         let rates = snapshot.node_rates.iter().find(|rates| rates.id == node.id);
-        let disk = usage.disks.iter().find(|disk| disk.id == node.id);
+        let disk = snapshot.usage.disks.iter().find(|disk| disk.id == node.id);
         let mark = if node.local { " *" } else { "" };
         [
             Some(short_name(&node.name, &snapshot.status.nodes, name_width) + mark),
@@ -155,18 +149,18 @@ fn node_table<'a>(snapshot: &Snapshot, usage: &Usage, width: usize) -> Table<'a>
     table(columns, rows)
 }
 
-fn program_table<'a>(snapshot: &Snapshot, usage: &Usage, width: usize) -> Table<'a> {
+fn program_table<'a>(snapshot: &Snapshot, width: usize) -> Table<'a> {
     let node = |program: &Program| short_name(&program.node, &snapshot.status.nodes, width / 8);
     let name = |program: &Program| tail(program.name.as_deref().unwrap_or("-"), PROGRAM_WIDTH_MAX);
     // The path gets the width that these two columns do not need.
     let widest = |title: &str, cell: &dyn Fn(&Program) -> String| {
-        usage.programs.iter().map(|program| Span::raw(cell(program)).width()).fold(title.len(), usize::max)
+        snapshot.usage.programs.iter().map(|program| Span::raw(cell(program)).width()).fold(title.len(), usize::max)
     };
     let node_width = widest("NODE", &node);
     let name_width = widest("PROGRAM", &name);
     // The four columns of figures, and the gaps.
     let subject_width = width.saturating_sub(node_width + name_width + 33);
-    let rows = usage.programs.iter().map(|program| {
+    let rows = snapshot.usage.programs.iter().map(|program| {
         let file = program.path.clone().unwrap_or_else(|| format!("inode {}", program.inode));
         [
             node(program),
@@ -292,14 +286,14 @@ mod tests {
 
     #[test]
     fn any_terminal_size_works_and_a_long_path_keeps_its_end() {
-        let (mut snapshot, mut usage) = Collector::start(TestSource::default()).unwrap().snapshot_with_usage();
-        usage.programs[0].path = Some(format!("{}/日本語", "/directory".repeat(20)));
-        assert!(text(&snapshot, &usage).contains("directory/日本語\n"));
-        usage.programs[0].path = Some(format!("{}/busy", "/directory".repeat(20)));
+        let mut snapshot = Collector::start(TestSource::default()).unwrap().snapshot();
+        snapshot.usage.programs[0].path = Some(format!("{}/日本語", "/directory".repeat(20)));
+        assert!(text(&snapshot).contains("directory/日本語\n"));
+        snapshot.usage.programs[0].path = Some(format!("{}/busy", "/directory".repeat(20)));
         snapshot.locks[0].path = Some(format!("{}/hot", "/directory".repeat(20)));
         let screen = |width, height| {
             let mut terminal = Terminal::new(TestBackend::new(width, height)).unwrap();
-            terminal.draw(|frame| render(frame.buffer_mut(), &snapshot, &usage, STALE_AFTER, false)).unwrap();
+            terminal.draw(|frame| render(frame.buffer_mut(), &snapshot, STALE_AFTER, false)).unwrap();
             terminal.backend().to_string()
         };
         let text = screen(80, 24);

@@ -56,12 +56,10 @@ pub trait Node: Send + Sync {
     fn set_runs_services(&self, runs_services: bool);
 
     /// The UUID of the volume. Definitions that were stored on another volume start no service.
-    fn volume_id(&self) -> Option<String> {
-        None
-    }
+    fn volume_id(&self) -> Option<String>;
 
     /// Records an event. It must not block.
-    fn record(&self, _event: &Event) {}
+    fn record(&self, event: &Event);
 
     /// Reads the stored catalog, if there is one. The future must be driven to its end.
     fn load(&self) -> BoxFuture<'_, Result<Option<Vec<u8>>, String>>;

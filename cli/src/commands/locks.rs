@@ -94,7 +94,7 @@ fn path_of(listing: &FileLocks, inode: u64) -> Option<String> {
 
 fn show_file_locks(out: &mut Printer, listing: &FileLocks) -> io::Result<()> {
     let mut rows = Vec::new();
-    for ProgramLock { node, program, lock, .. } in &listing.locks {
+    for ProgramLock { node, program, lock } in &listing.locks {
         let FileLock { inode, call, exclusive, first, last, process, waits } = lock;
         let (node, path) = (escape(node.as_bytes()), path_of(listing, *inode));
         let program = program.as_ref().map(|name| escape(name.as_bytes()));

@@ -55,16 +55,16 @@ impl Run for Top {
             return Ok(ExitCode::SUCCESS);
         }
         // Rates need two readings.
-        drop(collector.snapshot_with_usage());
+        drop(collector.snapshot());
         std::thread::sleep(REFRESH_INTERVAL + REDRAW_INTERVAL);
-        let (snapshot, usage) = collector.snapshot_with_usage();
+        let snapshot = collector.snapshot();
         if !self.format.json {
-            writeln!(io::stdout(), "{}", monitor::top::text(&snapshot, &usage))?;
+            writeln!(io::stdout(), "{}", monitor::top::text(&snapshot))?;
             return Ok(ExitCode::SUCCESS);
         }
         let mut out = Printer::new(self.format);
-        out.field("top", serde_json::to_value(snapshot)?)?;
-        out.field("usage", serde_json::to_value(usage)?)?;
+        out.field("top", serde_json::to_value(&snapshot)?)?;
+        out.field("usage", serde_json::to_value(snapshot.usage)?)?;
         out.finish()
     }
 }
@@ -85,7 +85,7 @@ fn show(collector: Arc<Collector>) -> io::Result<()> {
     // A snapshot takes seconds if the daemon hangs.
     let (sender, snapshots) = mpsc::sync_channel(1);
     std::thread::Builder::new().spawn(move || {
-        while sender.send(collector.snapshot_with_usage()).is_ok() {
+        while sender.send(collector.snapshot()).is_ok() {
             std::thread::sleep(REFRESH_INTERVAL);
         }
     })?;
@@ -95,9 +95,7 @@ fn show(collector: Arc<Collector>) -> io::Result<()> {
     let mut received = Instant::now();
     while !quit.load(Ordering::Relaxed) {
         terminal.draw(|frame| match &latest {
-            Some((snapshot, usage)) => {
-                monitor::top::render(frame.buffer_mut(), snapshot, usage, received.elapsed(), has_color)
-            }
+            Some(snapshot) => monitor::top::render(frame.buffer_mut(), snapshot, received.elapsed(), has_color),
             None => frame.render_widget("Waiting for the daemon", frame.area()),
         })?;
         match snapshots.recv_timeout(REDRAW_INTERVAL) {

@@ -75,7 +75,7 @@ impl LockLister {
                 all.unanswered.push(node);
                 continue;
             };
-            all.locks.extend(listing.locks.into_iter().map(|it| ProgramLock::new(node.clone(), it.program, it.lock)));
+            all.locks.extend(listing.locks.into_iter().map(|it| ProgramLock { node: node.clone(), ..it }));
             all.paths.extend(listing.paths);
             all.left_out = all.left_out.saturating_add(listing.left_out);
         }
@@ -105,7 +105,7 @@ impl LockLister {
     fn own(&self, locks: Vec<FileLock>, inquiry: &Inquiry) -> Listing {
         let selected = locks.into_iter().filter(|lock| !inquiry.is_only || inquiry.inodes.contains(&lock.inode));
         let mut listing = Listing {
-            locks: selected.map(|lock| ProgramLock::new(String::new(), None, lock)).collect(),
+            locks: selected.map(|lock| ProgramLock { node: String::new(), program: None, lock }).collect(),
             ..Listing::default()
         };
         keep_first(&mut listing, &inquiry.inodes);

@@ -147,9 +147,7 @@ impl RosterKeeper {
     pub(super) async fn last_scrub(self: &Arc<Self>) -> Option<LastScrub> {
         self.synchronize(WAIT_MAX, false).await;
         let completed = self.known.lock().last_scrub().cloned()?;
-        let mut scrub = LastScrub::default();
-        (scrub.node, scrub.time_s, scrub.bad_blocks) = (completed.node, completed.time_s, completed.bad_blocks);
-        Some(scrub)
+        Some(LastScrub { node: completed.node, time_s: completed.time_s, bad_blocks: completed.bad_blocks })
     }
 
     /// Records that this node has completed a scrub.

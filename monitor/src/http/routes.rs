@@ -78,15 +78,14 @@ impl Routes {
                 response(code, TEXT, format!("{}: {}\n", status.health.word(), status.summary))
             }
             "/status.json" => {
-                let ((mut snapshot, mut usage), faults, roster) =
-                    collector.with_records(Collector::snapshot_with_usage);
+                let (mut snapshot, faults, roster) = collector.with_records(Collector::snapshot);
                 let roster = snapshot.status.reconcile(roster.unwrap_or_default());
                 let mut faults = faults.unwrap_or_default();
                 if !may_see_paths(&request.headers, self.token.as_ref()) {
                     snapshot.hide_paths();
                     faults.hide_names();
-                    usage.hide_names();
                 }
+                let usage = std::mem::take(&mut snapshot.usage);
                 let remedies = snapshot.status.problems.iter().map(|problem| Part::all(problem)).collect();
                 match serde_json::to_string(&Page { snapshot, remedies, faults: FaultRow::all(&faults), roster, usage })
                 {

@@ -61,7 +61,7 @@ pub struct Overview {
     pub is_foreign: bool,
 }
 
-/// A [`Report`], and the facts that it has no field for.
+/// A service with its state, its settings and its place among the others.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Item {
     /// The definition and its state.

@@ -21,9 +21,13 @@ fn definition(program: Program, check: &str, address: &str) -> Definition {
 fn seeds() -> Vec<Vec<u8>> {
     let command = definition(Program::Command(vec!["true".into()]), "tcp://localhost:80", "192.0.2.1/24");
     let unit = definition(Program::Unit("a@b.service".into()), "http://[::1]:80/path", "2001:db8::1/64");
-    let mut options = Options::default();
-    (options.after, options.user, options.stop_timeout_ms) = (vec!["db".into()], Some("user".into()), Some(5000));
-    options.env.insert("NAME".into(), "value".into());
+    let options = Options {
+        after: vec!["db".into()],
+        user: Some("user".into()),
+        stop_timeout_ms: Some(5000),
+        env: [("NAME".into(), "value".into())].into(),
+        ..Options::default()
+    };
     let spec = Spec::new(command.clone(), options);
     let edits = [
         Edit::Add(spec.clone().into()),
