@@ -177,7 +177,7 @@ impl Claim {
 
     /// Releases `O_EXCL`, so that the kernel can take the device for the caller's mount. Other lunfs processes stay
     /// locked out.
-    pub fn lend(&mut self) {
+    pub(crate) fn lend(&mut self) {
         self.opener = None;
         self.exclusive = Arc::default();
     }

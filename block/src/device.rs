@@ -8,7 +8,7 @@ use std::sync::Arc;
 use crate::memory::{self, BufferMemory};
 
 /// Alignment of every buffer, in bytes: enough for O_DIRECT on all sector sizes in use.
-pub const BUFFER_ALIGN_BYTES: usize = memory::ALIGN_BYTES;
+pub(crate) const BUFFER_ALIGN_BYTES: usize = memory::ALIGN_BYTES;
 
 /// The largest buffer of zeroes, in bytes.
 pub(crate) const ZEROES_BYTES: usize = 1 << 20;

@@ -9,7 +9,7 @@ use crate::device::{BlockDevice, DeviceError, Durability, Geometry, IoBuf, IoFut
 
 /// An error to inject.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct InjectedFault {
+pub(crate) struct InjectedFault {
     /// The kind of request that fails.
     pub operation: Operation,
     /// How many requests of this kind still succeed, counted from when the fault is set.
@@ -20,7 +20,7 @@ pub struct InjectedFault {
 
 /// How long a fault lasts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Lasts {
+pub(crate) enum Lasts {
     /// One request fails.
     Once,
     /// Every request of the kind fails from then on.
@@ -96,7 +96,7 @@ impl FaultyDevice {
     }
 
     /// Adds a fault to the existing ones.
-    pub fn set(&self, fault: InjectedFault) {
+    pub(crate) fn set(&self, fault: InjectedFault) {
         self.state.lock().faults.push(fault);
     }
 

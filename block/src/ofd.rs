@@ -19,7 +19,7 @@ pub struct Range {
 
 impl Range {
     /// The whole file.
-    pub const WHOLE: Self = Self { start: 0, len: 0 };
+    pub(crate) const WHOLE: Self = Self { start: 0, len: 0 };
 }
 
 /// The type of an OFD lock.

@@ -39,7 +39,7 @@ pub(crate) enum Medium {
 }
 
 /// An open block device or image file.
-pub struct RawDevice {
+pub(crate) struct RawDevice {
     file: Arc<RawFile>,
     reads: Reads,
     writers: Arc<ThreadPool>,

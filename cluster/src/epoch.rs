@@ -141,7 +141,7 @@ impl Epoch {
 
     /// The slots of all members.
     #[must_use]
-    pub fn slots(&self) -> SlotSet {
+    pub(crate) fn slots(&self) -> SlotSet {
         self.members.iter().map(|node| node.slot).collect()
     }
 

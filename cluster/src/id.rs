@@ -12,7 +12,7 @@ pub const SLOT_COUNT_MAX: usize = 128;
 impl SlotNo {
     /// The number as an index into a list of slots.
     #[must_use]
-    pub fn index(self) -> usize {
+    pub(crate) fn index(self) -> usize {
         usize::from(self.0)
     }
 }
@@ -107,30 +107,30 @@ impl SlotSet {
     }
 
     /// Adds `slot`.
-    pub const fn insert(&mut self, slot: SlotNo) {
+    pub(crate) const fn insert(&mut self, slot: SlotNo) {
         self.0 |= Self::bit(slot);
     }
 
     /// Removes `slot`.
-    pub const fn remove(&mut self, slot: SlotNo) {
+    pub(crate) const fn remove(&mut self, slot: SlotNo) {
         self.0 &= !Self::bit(slot);
     }
 
     /// The intersection.
     #[must_use]
-    pub const fn and(self, other: Self) -> Self {
+    pub(crate) const fn and(self, other: Self) -> Self {
         Self(self.0 & other.0)
     }
 
     /// The slots that are not in `other`.
     #[must_use]
-    pub const fn without(self, other: Self) -> Self {
+    pub(crate) const fn without(self, other: Self) -> Self {
         Self(self.0 & !other.0)
     }
 
     /// The number of slots.
     #[must_use]
-    pub const fn len(self) -> u32 {
+    pub(crate) const fn len(self) -> u32 {
         self.0.count_ones()
     }
 

@@ -13,7 +13,7 @@ const STEPS_MAX: u32 = 20_000;
 /// The nodes of `alive` that stay: the largest fully connected group. In a tie, the group with the lowest slot wins.
 /// `receives_from(a)` gives the nodes whose datagrams reach `a`; a link counts only if it works in both directions.
 #[must_use]
-pub fn survivors(alive: SlotSet, receives_from: impl Fn(SlotNo) -> SlotSet) -> SlotSet {
+pub(crate) fn survivors(alive: SlotSet, receives_from: impl Fn(SlotNo) -> SlotSet) -> SlotSet {
     best_group(alive, alive, receives_from)
 }
 

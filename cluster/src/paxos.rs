@@ -148,13 +148,13 @@ impl<V: Clone + Eq> Proposer<V> {
 
     /// The proposed value, between the first write and the read that may replace it by an accepted value.
     #[must_use]
-    pub fn wanted(&self) -> Option<&V> {
+    pub(crate) fn wanted(&self) -> Option<&V> {
         (self.state == State::Gathering).then_some(&self.value)
     }
 
     /// The instance of this ballot.
     #[must_use]
-    pub const fn instance(&self) -> u64 {
+    pub(crate) const fn instance(&self) -> u64 {
         self.register.instance
     }
 

@@ -164,7 +164,7 @@ impl Times {
 
     /// How long a joining node observes unchanged heartbeats before it bootstraps the cluster.
     #[must_use]
-    pub const fn cold_wait(&self) -> Span {
+    pub(crate) const fn cold_wait(&self) -> Span {
         with_skew(self.lease).plus(self.heartbeat().part(2, 1))
     }
 
@@ -175,7 +175,7 @@ impl Times {
     /// A rival that writes within one keepalive interval becomes visible during the short wait. A node that was slower
     /// than that itself waits until the rival has written further heartbeats.
     #[must_use]
-    pub const fn contest(&self, since: Span) -> Span {
+    pub(crate) const fn contest(&self, since: Span) -> Span {
         let quick = self.keepalive();
         if since.0 <= quick.0 { with_skew(quick) } else { self.cold_wait() }
     }
@@ -183,7 +183,7 @@ impl Times {
     /// How long the heartbeat of a node must be unchanged to confirm that its hardware watchdog has reset it and its
     /// writes have drained. The watchdog fires `watchdog` after it was last petted.
     #[must_use]
-    pub const fn watchdog_dead(&self, watchdog: Span) -> Span {
+    pub(crate) const fn watchdog_dead(&self, watchdog: Span) -> Span {
         let petted = self.ack_slack().plus(watchdog);
         let longest = if petted.0 > self.lease.0 { petted } else { self.lease };
         with_skew(longest.plus(self.drain()))
@@ -192,7 +192,7 @@ impl Times {
     /// How long the heartbeat of a node must be unchanged if the operator accepts that alone as fencing
     /// (`fence=lease`).
     #[must_use]
-    pub const fn lease_dead(&self) -> Span {
+    pub(crate) const fn lease_dead(&self) -> Span {
         let eight = self.lease.part(8, 1);
         if eight.0 > Span::ms(60_000).0 { eight } else { Span::ms(60_000) }
     }
@@ -200,13 +200,13 @@ impl Times {
     /// How long a leaving node has to transfer its lock state. That covers the eviction of a peer that fails meanwhile
     /// only if its `dead_after` is close to the lease.
     #[must_use]
-    pub const fn transfer_limit(&self) -> Span {
+    pub(crate) const fn transfer_limit(&self) -> Span {
         self.lease.part(2, 1)
     }
 
     /// How long a leave may take before the engine stops regardless. An attempt to resume may take twice as long.
     #[must_use]
-    pub const fn answer(&self) -> Span {
+    pub(crate) const fn answer(&self) -> Span {
         self.lease.part(4, 1)
     }
 

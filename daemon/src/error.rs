@@ -11,13 +11,13 @@ use node::error::MountError;
 /// Exit statuses of mount(8) and its helpers.
 pub mod status {
     /// Success.
-    pub const OK: u8 = 0;
+    pub(crate) const OK: u8 = 0;
     /// Incorrect invocation, or no permission.
     pub const USAGE: u8 = 1;
     /// A system error, such as a missing resource.
-    pub const SYSTEM: u8 = 2;
+    pub(crate) const SYSTEM: u8 = 2;
     /// The user interrupted it.
-    pub const INTERRUPTED: u8 = 8;
+    pub(crate) const INTERRUPTED: u8 = 8;
     /// The mount or the unmount failed.
     pub const FAILED: u8 = 32;
 }

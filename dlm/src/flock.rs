@@ -10,7 +10,7 @@ use crate::name::{LockId, ResourceName};
 
 /// An operation of flock(2).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Flock {
+pub(crate) enum Flock {
     /// `LOCK_SH`
     Shared,
     /// `LOCK_EX`
@@ -22,7 +22,7 @@ pub enum Flock {
 impl Flock {
     /// The lock mode for this operation, or `None` for an unlock.
     #[must_use]
-    pub const fn mode(self) -> Option<Mode> {
+    pub(crate) const fn mode(self) -> Option<Mode> {
         match self {
             Self::Shared => Some(Mode::ProtectedRead),
             Self::Exclusive => Some(Mode::Exclusive),
@@ -37,7 +37,7 @@ impl Flock {
 /// `LOCK_NB`. If the last input is a request, its reply is the result of the call: success, `EWOULDBLOCK`
 /// ([`crate::Refusal::WouldWait`]) or `EINTR` ([`crate::Refusal::Cancelled`]).
 #[must_use]
-pub fn steps(
+pub(crate) fn steps(
     name: ResourceName,
     held: Option<(LockId, Mode)>,
     wanted: Flock,

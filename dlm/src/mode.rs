@@ -92,7 +92,7 @@ impl Mode {
 
     /// Whether this mode conflicts with every mode that writes. If a survivor holds it, no victim held such a mode.
     #[must_use]
-    pub const fn excludes_writers(self) -> bool {
+    pub(crate) const fn excludes_writers(self) -> bool {
         matches!(self, ProtectedRead | ProtectedWrite | Exclusive)
     }
 
@@ -118,7 +118,7 @@ impl Mode {
 
     /// The mode's two-letter abbreviation.
     #[must_use]
-    pub const fn letters(self) -> &'static str {
+    pub(crate) const fn letters(self) -> &'static str {
         match self {
             Null => "NL",
             ConcurrentRead => "CR",

@@ -6,7 +6,7 @@
 use crate::name::{NodeId, ResourceName};
 
 /// The number of buckets. Part of the protocol.
-pub const BUCKETS: u16 = 1024;
+pub(crate) const BUCKETS: u16 = 1024;
 
 /// The number of a bucket, below [`BUCKETS`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]

@@ -131,7 +131,7 @@ pub struct Cache {
 impl Cache {
     /// A cache that keeps at most `limit_bytes` of blocks that can be evicted.
     #[must_use]
-    pub fn new(disk: Arc<Disk>, limit_bytes: u64) -> Self {
+    pub(crate) fn new(disk: Arc<Disk>, limit_bytes: u64) -> Self {
         // Each entry costs its block and about 128 bytes around it.
         let per_entry = disk.block_size().bytes_u64() + 128;
         let entries = usize::try_from(limit_bytes / per_entry).unwrap_or(usize::MAX);
@@ -156,13 +156,13 @@ impl Cache {
 
     /// The counter of grants, with which glocks tell stale blocks from valid ones.
     #[must_use]
-    pub const fn grant_counter(&self) -> &Arc<GrantCounter> {
+    pub(crate) const fn grant_counter(&self) -> &Arc<GrantCounter> {
         &self.grant_counter
     }
 
     /// The view for the holder of a glock that was granted at `since`.
     #[must_use]
-    pub const fn since(&self, since: GrantSeq) -> CacheView<'_> {
+    pub(crate) const fn since(&self, since: GrantSeq) -> CacheView<'_> {
         CacheView { cache: self, since, inode: None }
     }
 
@@ -175,13 +175,13 @@ impl Cache {
 
     /// Blocks that the cache keeps at most, unless more are pinned.
     #[must_use]
-    pub const fn limit_blocks(&self) -> usize {
+    pub(crate) const fn limit_blocks(&self) -> usize {
         self.shard_entries_max * SHARDS
     }
 
     /// The block, if it is in memory.
     #[must_use]
-    pub fn get(&self, addr: BlockAddr) -> Option<BlockImage> {
+    pub(crate) fn get(&self, addr: BlockAddr) -> Option<BlockImage> {
         self.since(GrantSeq::START).get(addr)
     }
 
@@ -192,7 +192,7 @@ impl Cache {
     }
 
     /// Inserts and pins a block that was just read. If the block has been cached meanwhile, pins that image instead.
-    pub fn keep_pinned(&self, addr: BlockAddr, image: BlockImage) {
+    pub(crate) fn keep_pinned(&self, addr: BlockAddr, image: BlockImage) {
         let mut shard = self.shard(addr).lock();
         match shard.entries.get_mut(&addr) {
             Some(entry) => entry.pins += 1,
@@ -201,7 +201,7 @@ impl Cache {
     }
 
     /// Replaces the block's image, or adds it; `pin` adds a pin.
-    pub fn replace(&self, addr: BlockAddr, image: BlockImage, pin: bool) {
+    pub(crate) fn replace(&self, addr: BlockAddr, image: BlockImage, pin: bool) {
         let pins = u32::from(pin);
         let mut shard = self.shard(addr).lock();
         if let Some(entry) = shard.entries.get_mut(&addr) {
@@ -224,7 +224,7 @@ impl Cache {
     }
 
     /// Removes one pin.
-    pub fn unpin(&self, addr: BlockAddr) {
+    pub(crate) fn unpin(&self, addr: BlockAddr) {
         let mut shard = self.shard(addr).lock();
         if let Some(entry) = shard.entries.get_mut(&addr) {
             entry.pins = entry.pins.saturating_sub(1);
@@ -232,14 +232,14 @@ impl Cache {
     }
 
     /// Pins a block that is in memory; false if it is not.
-    pub fn pin(&self, addr: BlockAddr) -> bool {
+    pub(crate) fn pin(&self, addr: BlockAddr) -> bool {
         let mut shard = self.shard(addr).lock();
         let entry = shard.entries.get_mut(&addr);
         entry.map(|entry| entry.pins += 1).is_some()
     }
 
     /// Drops a block that was freed, unless it is pinned.
-    pub fn forget(&self, addr: BlockAddr) {
+    pub(crate) fn forget(&self, addr: BlockAddr) {
         let mut shard = self.shard(addr).lock();
         shard.headers.remove(addr);
         if shard.entries.get(&addr).is_none_or(|entry| entry.pins == 0) {
@@ -284,7 +284,7 @@ impl Cache {
     ///
     /// # Errors
     /// As [`Blocks::meta`].
-    pub async fn meta_pinned(&self, addr: BlockAddr, kind: BlockKind) -> Result<(), FsError> {
+    pub(crate) async fn meta_pinned(&self, addr: BlockAddr, kind: BlockKind) -> Result<(), FsError> {
         let image = self.meta(addr, kind).await?;
         self.keep_pinned(addr, image);
         Ok(())
@@ -321,7 +321,7 @@ impl CacheView<'_> {
 
     /// The block, if it is in memory.
     #[must_use]
-    pub fn get(&self, addr: BlockAddr) -> Option<BlockImage> {
+    pub(crate) fn get(&self, addr: BlockAddr) -> Option<BlockImage> {
         let mut shard = self.cache.shard(addr).lock();
         let entry = shard.entries.get_mut(&addr).filter(|entry| entry.is_valid_since(self.since))?;
         entry.recent = true;

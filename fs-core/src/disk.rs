@@ -26,7 +26,7 @@ use crate::stats::Meter;
 use crate::types::{BlockAddr, InodeNo};
 
 /// Largest transfer, in bytes.
-pub const TRANSFER_BYTES_MAX: usize = 1 << 20;
+pub(crate) const TRANSFER_BYTES_MAX: usize = 1 << 20;
 /// The buffers of concurrent file reads, in bytes. AIO lets a process request any amount at once.
 const READ_BUDGET_BYTES: u32 = 32 << 20;
 /// The same for prefetching. It is separate because a read can wait for a prefetch.
@@ -39,7 +39,7 @@ const REQUEST_COST_BYTES: usize = 48 << 10;
 
 /// What a mount does with block checksums.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Checksums {
+pub(crate) enum Checksums {
     /// The volume has none.
     Off,
     /// They are written, but `fsck.gfs2` may have left wrong ones.
@@ -74,7 +74,7 @@ pub struct Disk {
 impl Disk {
     /// The device of a volume with blocks of `block_size`.
     #[must_use]
-    pub fn new(device: Arc<dyn BlockDevice>, block_size: BlockSize) -> Self {
+    pub(crate) fn new(device: Arc<dyn BlockDevice>, block_size: BlockSize) -> Self {
         let cached_block_count = AtomicU64::new(device.geometry().size_bytes >> block_size.shift());
         Self {
             device,
@@ -95,25 +95,25 @@ impl Disk {
 
     /// A second `Disk` for the same device, with its own health and block version counter.
     #[must_use]
-    pub fn with_same_device(&self) -> Self {
+    pub(crate) fn with_same_device(&self) -> Self {
         Self::new(Arc::clone(&self.device), self.block_size)
     }
 
     /// The underlying device, for callers that address it in bytes, such as journal replay and the quota certificate.
     #[must_use]
-    pub fn device(&self) -> &Arc<dyn BlockDevice> {
+    pub(crate) fn device(&self) -> &Arc<dyn BlockDevice> {
         &self.device
     }
 
     /// Block size of the volume.
     #[must_use]
-    pub const fn block_size(&self) -> BlockSize {
+    pub(crate) const fn block_size(&self) -> BlockSize {
         self.block_size
     }
 
     /// The current size of the device in whole blocks. It may have grown since it was opened.
     #[must_use]
-    pub fn block_count(&self) -> u64 {
+    pub(crate) fn block_count(&self) -> u64 {
         let now = self.device.geometry().size_bytes >> self.block_size.shift();
         self.cached_block_count.store(now, Ordering::Relaxed);
         now
@@ -121,12 +121,12 @@ impl Disk {
 
     /// Whether block checksums are written.
     #[must_use]
-    pub fn checksums(&self) -> bool {
+    pub(crate) fn checksums(&self) -> bool {
         self.checksums.load(Ordering::Relaxed)
     }
 
     /// Sets whether block checksums are written and verified.
-    pub fn set_checksums(&self, checksums: Checksums) {
+    pub(crate) fn set_checksums(&self, checksums: Checksums) {
         self.checksums.store(checksums != Checksums::Off, Ordering::Relaxed);
         self.verifies_checksums.store(checksums == Checksums::Verified, Ordering::Relaxed);
     }
@@ -134,7 +134,7 @@ impl Disk {
     /// The version for the next write of a block: above every version that was read, and never zero, which means "no
     /// checksum". Versions wrap from the largest to 1 and compare as serial numbers, so a wrap is a step forward.
     #[must_use]
-    pub fn next_version(&self) -> u32 {
+    pub(crate) fn next_version(&self) -> u32 {
         if !self.checksums() {
             return 0;
         }
@@ -160,7 +160,7 @@ impl Disk {
     ///
     /// # Errors
     /// `PointerRange`.
-    pub fn check_pointer(&self, addr: BlockAddr) -> Result<(), FsError> {
+    pub(crate) fn check_pointer(&self, addr: BlockAddr) -> Result<(), FsError> {
         let is_inside = || addr.0 < self.cached_block_count.load(Ordering::Relaxed) || addr.0 < self.block_count();
         if addr > Superblock::addr(self.block_size) && is_inside() {
             Ok(())
@@ -190,7 +190,7 @@ impl Disk {
     ///
     /// # Errors
     /// `Device`, `Withdrawn`.
-    pub async fn read(&self, addr: BlockAddr, count: usize) -> Result<IoBuf, FsError> {
+    pub(crate) async fn read(&self, addr: BlockAddr, count: usize) -> Result<IoBuf, FsError> {
         self.read_for(None, addr, count, |_| true).await
     }
 
@@ -262,7 +262,7 @@ impl Disk {
     ///
     /// # Errors
     /// `Corrupt`, `Device`, `Withdrawn`.
-    pub async fn read_meta(&self, addr: BlockAddr, kind: BlockKind) -> Result<BlockImage, FsError> {
+    pub(crate) async fn read_meta(&self, addr: BlockAddr, kind: BlockKind) -> Result<BlockImage, FsError> {
         self.read_meta_for(None, addr, kind).await
     }
 
@@ -284,7 +284,7 @@ impl Disk {
     ///
     /// # Errors
     /// `Corrupt`.
-    pub fn check_meta(&self, addr: BlockAddr, block: &[u8], kind: BlockKind) -> Result<(), FsError> {
+    pub(crate) fn check_meta(&self, addr: BlockAddr, block: &[u8], kind: BlockKind) -> Result<(), FsError> {
         meta::check(addr, block, kind)?;
         if self.verifies_checksums.load(Ordering::Relaxed) {
             meta::verify(addr, block)?;
@@ -297,7 +297,7 @@ impl Disk {
     ///
     /// # Errors
     /// `Device`, `Withdrawn`.
-    pub async fn write(&self, addr: BlockAddr, data: IoBuf, durability: Durability) -> Result<(), FsError> {
+    pub(crate) async fn write(&self, addr: BlockAddr, data: IoBuf, durability: Durability) -> Result<(), FsError> {
         self.health.check()?;
         let len_bytes = data.len();
         let write = self.device.write(self.offset(addr), data, durability);
@@ -358,7 +358,7 @@ impl Disk {
     ///
     /// # Errors
     /// `Device`, `Withdrawn`.
-    pub async fn flush(&self) -> Result<(), FsError> {
+    pub(crate) async fn flush(&self) -> Result<(), FsError> {
         self.health.check()?;
         let staged = self.staged_written.load(Ordering::Acquire);
         self.meter.measure(&self.meter.flushes, 0, self.device.flush()).await.map_err(|error| self.withdraw(error))?;
@@ -370,7 +370,7 @@ impl Disk {
     ///
     /// # Errors
     /// `DiscardFailed`, which does not withdraw the node because the blocks are free either way. `Withdrawn`.
-    pub async fn discard(&self, addr: BlockAddr, count: u64) -> Result<(), FsError> {
+    pub(crate) async fn discard(&self, addr: BlockAddr, count: u64) -> Result<(), FsError> {
         self.health.check()?;
         let len_bytes = count.saturating_mul(self.block_size.bytes_u64());
         let discarded = self.device.discard(self.offset(addr), len_bytes).await;
@@ -381,7 +381,7 @@ impl Disk {
     ///
     /// # Errors
     /// `Device`, `Withdrawn`. Any subset may have been written then, but no write is still in flight.
-    pub async fn write_sorted(&self, blocks: &[(BlockAddr, BlockImage)]) -> Result<(), FsError> {
+    pub(crate) async fn write_sorted(&self, blocks: &[(BlockAddr, BlockImage)]) -> Result<(), FsError> {
         self.write_sorted_within(blocks, WRITES_MAX).await
     }
 

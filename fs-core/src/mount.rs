@@ -41,7 +41,7 @@ use crate::volume::atime::{self, AccessTimes};
 use crate::volume::free_timeout::PeerFreeTimeout;
 use crate::volume::freeze_barrier::FreezeBarrier;
 use crate::volume::orphan_scan::LogEnd;
-pub use crate::volume::orphan_scan::OrphanScan;
+pub(crate) use crate::volume::orphan_scan::OrphanScan;
 use crate::volume::walks::Walks;
 use crate::volume::{Volume, groups};
 
@@ -58,7 +58,7 @@ pub(crate) mod orphan_scan;
 mod quotas;
 pub(crate) mod system;
 
-pub use clean::{make_clean, unmount};
+pub use clean::unmount;
 pub use system::read_superblock;
 use system::{REPAIR, SystemInodes};
 

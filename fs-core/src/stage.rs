@@ -75,7 +75,7 @@ pub struct Stage<'v> {
 impl<'v> Stage<'v> {
     /// Begins an empty transaction. `owner` is the inode whose glock covers the first changes.
     #[must_use]
-    pub fn new(volume: &'v Volume, owner: InodeNo) -> Self {
+    pub(crate) fn new(volume: &'v Volume, owner: InodeNo) -> Self {
         Self {
             volume,
             now: volume.env.now(),
@@ -107,7 +107,7 @@ impl<'v> Stage<'v> {
     /// Attributes the transaction to `caller`. Root may exceed user and group quotas; a transaction without a caller
     /// may not.
     #[must_use]
-    pub const fn on_behalf_of(mut self, caller: Caller) -> Self {
+    pub(crate) const fn on_behalf_of(mut self, caller: Caller) -> Self {
         self.limited = caller.uid != 0;
         self
     }
@@ -130,7 +130,7 @@ impl<'v> Stage<'v> {
     }
 
     /// Enforces the quota limits for every caller, including root.
-    pub const fn keep_to_limits(&mut self) {
+    pub(crate) const fn keep_to_limits(&mut self) {
         self.limited = true;
     }
 
@@ -173,7 +173,7 @@ impl<'v> Stage<'v> {
     }
 
     /// Makes `owner` the inode whose glock covers the following changes.
-    pub fn set_owner(&mut self, owner: InodeNo) {
+    pub(crate) fn set_owner(&mut self, owner: InodeNo) {
         self.owner = owner;
         if self.inodes.first() != Some(&owner) {
             self.inodes.push(owner);
@@ -182,18 +182,18 @@ impl<'v> Stage<'v> {
 
     /// The volume.
     #[must_use]
-    pub const fn volume(&self) -> &'v Volume {
+    pub(crate) const fn volume(&self) -> &'v Volume {
         self.volume
     }
 
     /// The time of this transaction.
     #[must_use]
-    pub const fn time(&self) -> Timestamp {
+    pub(crate) const fn time(&self) -> Timestamp {
         self.now
     }
 
     /// Makes the transaction add `delta` to this node's local statfs changes.
-    pub const fn add_counts(&mut self, delta: StatfsDelta) {
+    pub(crate) const fn add_counts(&mut self, delta: StatfsDelta) {
         self.delta.total += delta.total;
         self.delta.free += delta.free;
         self.delta.dinodes += delta.dinodes;
@@ -201,7 +201,7 @@ impl<'v> Stage<'v> {
 
     /// How many blocks are staged for the log.
     #[must_use]
-    pub fn log_blocks(&self) -> usize {
+    pub(crate) fn log_blocks(&self) -> usize {
         self.blocks.len() + self.bits.headers_len()
     }
 
@@ -214,7 +214,7 @@ impl<'v> Stage<'v> {
 
     /// How many blocks are staged to be freed.
     #[must_use]
-    pub fn freed_len(&self) -> usize {
+    pub(crate) fn freed_len(&self) -> usize {
         self.freed.len()
     }
 
@@ -255,13 +255,13 @@ impl<'v> Stage<'v> {
 
     /// Makes the next allocations use the `count` blocks from `addr` on, without changing a bitmap. The caller marks
     /// them as used, for example in a resource group that this transaction adds to the volume.
-    pub fn take_first(&mut self, addr: BlockAddr, count: u32) {
+    pub(crate) fn take_first(&mut self, addr: BlockAddr, count: u32) {
         self.new_blocks = addr.0..addr.0.saturating_add(count.into());
     }
 
     /// How many of the blocks given to [`Stage::take_first`] have been allocated.
     #[must_use]
-    pub const fn taken_first(&self) -> u32 {
+    pub(crate) const fn taken_first(&self) -> u32 {
         self.new_taken
     }
 
@@ -269,7 +269,7 @@ impl<'v> Stage<'v> {
     ///
     /// # Errors
     /// `PointerRange`.
-    pub fn check_data(&self, addr: BlockAddr, count: u64) -> Result<(), FsError> {
+    pub(crate) fn check_data(&self, addr: BlockAddr, count: u64) -> Result<(), FsError> {
         if self.new_blocks.contains(&addr.0) { Ok(()) } else { self.volume.rgrps.check_data(addr, count) }
     }
 
@@ -282,7 +282,7 @@ impl<'v> Stage<'v> {
     ///
     /// # Errors
     /// `PointerRange`, `Contended`; errors from reading the group.
-    pub async fn state_of(&self, addr: BlockAddr) -> Result<BlockState, FsError> {
+    pub(crate) async fn state_of(&self, addr: BlockAddr) -> Result<BlockState, FsError> {
         self.volume.rgrps.state_of(addr, &self.rgrp_locks).await
     }
 
@@ -314,7 +314,7 @@ impl<'v> Stage<'v> {
     ///
     /// # Errors
     /// `NoSpace` when no group has as many; errors from reading bitmaps.
-    pub async fn allocate_together(
+    pub(crate) async fn allocate_together(
         &mut self,
         owner: InodeNo,
         goal: BlockAddr,
@@ -340,7 +340,7 @@ impl<'v> Stage<'v> {
     ///
     /// # Errors
     /// `NoSpace`; errors from reading bitmaps.
-    pub async fn allocate_data(
+    pub(crate) async fn allocate_data(
         &mut self,
         owner: InodeNo,
         goal: BlockAddr,
@@ -354,7 +354,7 @@ impl<'v> Stage<'v> {
     ///
     /// # Errors
     /// `NoSpace`; errors from reading bitmaps.
-    pub async fn allocate_inode(&mut self, goal: BlockAddr) -> Result<(InodeNo, u64), FsError> {
+    pub(crate) async fn allocate_inode(&mut self, goal: BlockAddr) -> Result<(InodeNo, u64), FsError> {
         let reservation = self.allocate_blocks(AllocRequest::compact(goal, 1, DINODE_POOL, Purpose::Dinode)).await?;
         let ino = InodeNo::new(reservation.addr.0).ok_or(FsError::Invalid("0 is not a valid inode number"))?;
         Ok((ino, reservation.generation))
@@ -369,7 +369,12 @@ impl<'v> Stage<'v> {
     ///
     /// # Errors
     /// `Corrupt` if it is in another state.
-    pub async fn set_inode_state(&mut self, ino: InodeNo, from: BlockState, to: BlockState) -> Result<(), FsError> {
+    pub(crate) async fn set_inode_state(
+        &mut self,
+        ino: InodeNo,
+        from: BlockState,
+        to: BlockState,
+    ) -> Result<(), FsError> {
         self.lock_awaited().await?;
         let (run, guard) = self.volume.rgrps.prepare(ino.addr(), from, to, &self.rgrp_locks).await?;
         self.keep_lock(guard);
@@ -387,7 +392,7 @@ impl<'v> Stage<'v> {
 
     /// Sets the trimmed flag of a resource group, unless one of its blocks is freed before the transaction is applied.
     /// The caller keeps the group in memory until then.
-    pub fn mark_trimmed(&mut self, number: usize) {
+    pub(crate) fn mark_trimmed(&mut self, number: usize) {
         self.trimmed.push(number);
     }
 
@@ -410,7 +415,7 @@ impl<'v> Stage<'v> {
     ///
     /// # Errors
     /// `Corrupt` if it is not in use.
-    pub async fn free_data(&mut self, addr: BlockAddr) -> Result<(), FsError> {
+    pub(crate) async fn free_data(&mut self, addr: BlockAddr) -> Result<(), FsError> {
         self.free(addr).await?;
         self.data.remove(&addr);
         self.freed_data.push((self.owner, addr));
@@ -421,7 +426,7 @@ impl<'v> Stage<'v> {
     ///
     /// # Errors
     /// Read errors.
-    pub async fn edit_jdata(&mut self, addr: BlockAddr) -> Result<&mut [u8], FsError> {
+    pub(crate) async fn edit_jdata(&mut self, addr: BlockAddr) -> Result<&mut [u8], FsError> {
         if !self.blocks.contains_key(&addr) {
             let image = self.committed().data(addr).await?;
             self.put(addr, image, LogClass::Jdata);
@@ -430,20 +435,20 @@ impl<'v> Stage<'v> {
     }
 
     /// Stages a new block of journaled file data.
-    pub fn create_jdata(&mut self, addr: BlockAddr, image: BlockImage) {
+    pub(crate) fn create_jdata(&mut self, addr: BlockAddr, image: BlockImage) {
         self.put(addr, image, LogClass::Jdata);
     }
 
     /// Stages new content for a block of file data. With `ordered`, the data must be written before the transaction
     /// commits, because its metadata (a new block, a larger size) depends on it. A block that is ordered stays ordered.
-    pub fn put_data(&mut self, addr: BlockAddr, image: BlockImage, ordered: bool) {
+    pub(crate) fn put_data(&mut self, addr: BlockAddr, image: BlockImage, ordered: bool) {
         let ordered = ordered || self.data.get(&addr).is_some_and(|before| before.ordered);
         self.data.insert(addr, DataBlock { ino: self.owner, addr, image, ordered });
     }
 
     /// Whether the owner's file data at `addr` is newer in this stage or in the cache than on the disk.
     #[must_use]
-    pub fn is_unwritten(&self, addr: BlockAddr) -> bool {
+    pub(crate) fn is_unwritten(&self, addr: BlockAddr) -> bool {
         self.data.contains_key(&addr) || self.volume.journal.is_unwritten(self.owner, addr)
     }
 

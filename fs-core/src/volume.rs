@@ -123,7 +123,7 @@ pub struct Volume {
 impl Volume {
     /// Block size.
     #[must_use]
-    pub fn block_size(&self) -> BlockSize {
+    pub(crate) fn block_size(&self) -> BlockSize {
         self.disk.block_size()
     }
 
@@ -151,7 +151,7 @@ impl Volume {
 
     /// The glock that covers `ino`, as the log identifies it.
     #[must_use]
-    pub fn owner(&self, ino: InodeNo) -> Owner {
+    pub(crate) fn owner(&self, ino: InodeNo) -> Owner {
         if self.quotas.is_file(ino) { Owner::QUOTAS } else { Owner::new(OwnerKind::INODE, ino.addr()) }
     }
 
@@ -173,7 +173,7 @@ impl Volume {
     ///
     /// # Errors
     /// `Corrupt`; read errors.
-    pub async fn lock_inode(&self, ino: InodeNo, mode: Mode) -> Result<(GlockGuard<'_>, Dinode), FsError> {
+    pub(crate) async fn lock_inode(&self, ino: InodeNo, mode: Mode) -> Result<(GlockGuard<'_>, Dinode), FsError> {
         if mode == Mode::Exclusive {
             self.note_change(ino);
         }
@@ -221,7 +221,7 @@ impl Volume {
     }
 
     /// Informs statahead that an operation is about to lock `ino` exclusively.
-    pub fn note_change(&self, ino: InodeNo) {
+    pub(crate) fn note_change(&self, ino: InodeNo) {
         if self.glocks.is_shared() && !self.glocks.has(Name::inode(ino), Mode::Exclusive) {
             self.walks.change(ino);
         }
@@ -237,7 +237,7 @@ impl Volume {
     ///
     /// # Errors
     /// Device errors, `Withdrawn`.
-    pub async fn sync_if_synchronous(&self, dinode: &Dinode) -> Result<(), FsError> {
+    pub(crate) async fn sync_if_synchronous(&self, dinode: &Dinode) -> Result<(), FsError> {
         let is_dirsync = self.options.synchronous == Synchronous::Names && dinode.kind == FileKind::Directory;
         if is_dirsync || (dinode.flags & flags::SYNC != 0 && !mutant!(SynchronousFlagIgnored)) {
             self.journal.sync_inode(dinode.ino).await
@@ -248,27 +248,27 @@ impl Volume {
 
     /// # Errors
     /// `ReadOnly` on a read-only mount, `Withdrawn`.
-    pub fn check_writable(&self) -> Result<(), FsError> {
+    pub(crate) fn check_writable(&self) -> Result<(), FsError> {
         self.disk.health.check()?;
         if self.is_read_only() { Err(FsError::ReadOnly) } else { Ok(()) }
     }
 
     /// Whether this node or a peer has frozen the volume.
     #[must_use]
-    pub fn is_frozen(&self) -> bool {
+    pub(crate) fn is_frozen(&self) -> bool {
         self.gate.is_closed() || *self.frozen_elsewhere.borrow()
     }
 
     /// Whether the volume is currently read-only. A remount can change that, unless the volume was first mounted
     /// read-only.
     #[must_use]
-    pub fn is_read_only(&self) -> bool {
+    pub(crate) fn is_read_only(&self) -> bool {
         self.read_only.load(Ordering::Relaxed)
     }
 
     /// The attributes that `stat` returns for an inode.
     #[must_use]
-    pub fn attr(&self, dinode: &Dinode) -> Attr {
+    pub(crate) fn attr(&self, dinode: &Dinode) -> Attr {
         self.ctime_reported_ms.fetch_max(dinode.ctime.as_ms(), Ordering::SeqCst);
         if dinode.flags & flags::TRUNC_IN_PROG != 0 && !self.is_read_only() {
             self.refs.note_truncating(dinode.ino, dinode.blocks);
@@ -295,7 +295,7 @@ impl Volume {
 
     /// The statfs counters, as this node knows them.
     #[must_use]
-    pub fn counts(&self) -> StatfsDelta {
+    pub(crate) fn counts(&self) -> StatfsDelta {
         // One statement, so that `statfs_master` stays locked while the local changes are read.
         let (master, local) = (*self.statfs_master.lock(), self.journal.local());
         master.plus(local)
@@ -306,7 +306,7 @@ impl Volume {
     ///
     /// # Errors
     /// `error` if it is not `Contended`; errors of the lock service.
-    pub async fn wait_for_lock(&self, error: FsError) -> Result<(), FsError> {
+    pub(crate) async fn wait_for_lock(&self, error: FsError) -> Result<(), FsError> {
         let FsError::Contended { lock } = error else { return Err(error) };
         tracing::debug!(%lock, reason = "a try-lock has failed", "operation restarts");
         if lock == QUOTAS_WITH_TIMEOUT {
@@ -337,7 +337,7 @@ impl Volume {
     /// Whether `error` may come from reading an inode that a peer has just freed. The caller then repeats its lookup.
     /// `attempt` counts the earlier repetitions, of which only a few are allowed.
     #[must_use]
-    pub fn may_have_raced(&self, error: &FsError, attempt: u32) -> bool {
+    pub(crate) fn may_have_raced(&self, error: &FsError, attempt: u32) -> bool {
         self.glocks.is_shared() && attempt < RACES_MAX && matches!(error, FsError::Stale | FsError::Corrupt { .. })
     }
 }
@@ -346,7 +346,7 @@ impl Volume {
 ///
 /// # Errors
 /// `TooManyLinks`.
-pub fn one_more_link(dinode: &mut Dinode) -> Result<(), FsError> {
+pub(crate) fn one_more_link(dinode: &mut Dinode) -> Result<(), FsError> {
     dinode.nlink = dinode.nlink.checked_add(1).ok_or(FsError::TooManyLinks)?;
     Ok(())
 }
@@ -355,14 +355,14 @@ pub fn one_more_link(dinode: &mut Dinode) -> Result<(), FsError> {
 ///
 /// # Errors
 /// `DinodeLinks` if it is zero.
-pub fn one_link_less(dinode: &mut Dinode) -> Result<(), FsError> {
+pub(crate) fn one_link_less(dinode: &mut Dinode) -> Result<(), FsError> {
     let nlink = dinode.nlink;
     dinode.nlink = nlink.checked_sub(1).ok_or(CorruptKind::DinodeLinks { nlink }.at(dinode.ino.addr()))?;
     Ok(())
 }
 
 /// Sets mtime and ctime to `now`.
-pub const fn touch(dinode: &mut Dinode, now: Timestamp) {
+pub(crate) const fn touch(dinode: &mut Dinode, now: Timestamp) {
     dinode.mtime = now;
     dinode.ctime = now;
 }

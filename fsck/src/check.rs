@@ -73,7 +73,7 @@ impl Check {
 
     /// Whether a repair has anything to do, including routine work such as freeing orphans.
     #[must_use]
-    pub fn needs_repair(&self) -> bool {
+    pub(crate) fn needs_repair(&self) -> bool {
         let too_many_ids = Rule::QuotaIds { counted: 0 }.name();
         self.counts.keys().any(|rule| *rule != too_many_ids)
     }

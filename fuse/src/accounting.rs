@@ -124,7 +124,7 @@ impl Interval {
     }
 
     /// Adds the time of a request that was still in flight at the end of the interval, so that a hung program shows.
-    pub fn add_in_flight(&mut self, request: RequestSummary, since: Instant, ended: Instant) {
+    pub(crate) fn add_in_flight(&mut self, request: RequestSummary, since: Instant, ended: Instant) {
         if since < ended && is_counted(request) {
             let identity = self.identity(request.pid).unwrap_or_else(|| Identity::of(request.pid));
             self.add_time(request, identity, since, ended);
@@ -138,7 +138,7 @@ fn is_counted(request: RequestSummary) -> bool {
 }
 
 #[derive(Debug, Default)]
-pub struct Accounting {
+pub(crate) struct Accounting {
     /// Whether `interval` is present.
     is_counting: AtomicBool,
     interval: Mutex<Option<Interval>>,
@@ -146,7 +146,7 @@ pub struct Accounting {
 
 impl Accounting {
     /// Counts a request that has moved `bytes` of file data. Called before its reply, while its thread still exists.
-    pub fn record(&self, request: RequestSummary, since: Instant, now: Instant, bytes: u64) {
+    pub(crate) fn record(&self, request: RequestSummary, since: Instant, now: Instant, bytes: u64) {
         if !self.is_counting.load(Ordering::Relaxed) || !is_counted(request) {
             return;
         }
@@ -169,7 +169,7 @@ impl Accounting {
     }
 
     /// Begins an interval, and returns the previous one unless that has expired.
-    pub fn begin_interval(&self, now: Instant) -> Option<Interval> {
+    pub(crate) fn begin_interval(&self, now: Instant) -> Option<Interval> {
         let mut current = self.interval.lock();
         self.is_counting.store(true, Ordering::Relaxed);
         let previous = current.replace(Interval { began: now, threads: HashMap::new(), programs: HashMap::new() });

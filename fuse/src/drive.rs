@@ -24,7 +24,7 @@ thread_local! {
 /// Polls an operation first on the thread that received the request, so that a cached one needs no other thread. One
 /// that has to wait continues on the device thread that completes its I/O, or else on the runtime.
 #[derive(Debug, Clone)]
-pub struct OperationDriver {
+pub(crate) struct OperationDriver {
     executor: TaskSpawner,
     in_flight: Arc<OperationCount>,
 }
@@ -69,21 +69,21 @@ impl Drop for OperationGuard {
 }
 
 impl OperationDriver {
-    pub fn new(runtime: Handle) -> Self {
+    pub(crate) fn new(runtime: Handle) -> Self {
         Self { executor: TaskSpawner::Runtime(runtime), in_flight: Arc::default() }
     }
 
-    pub fn simulated(tasks: Arc<dyn SimulatedTasks>) -> Self {
+    pub(crate) fn simulated(tasks: Arc<dyn SimulatedTasks>) -> Self {
         Self { executor: TaskSpawner::Simulation(tasks), in_flight: Arc::default() }
     }
 
-    pub fn is_idle(&self) -> bool {
+    pub(crate) fn is_idle(&self) -> bool {
         *self.in_flight.count.lock() == 0
     }
 
     /// Waits until all operations have ended, and warns if that takes long. Call it when no more can start, so that
     /// none is running when the volume is unmounted.
-    pub fn wait_until_idle(&self) {
+    pub(crate) fn wait_until_idle(&self) {
         let mut count = self.in_flight.count.lock();
         while *count > 0 {
             if self.in_flight.none_left.wait_for(&mut count, WARN_INTERVAL).timed_out() && *count > 0 {
@@ -93,12 +93,12 @@ impl OperationDriver {
     }
 
     /// Starts `operation`, which sends its own reply.
-    pub fn drive(&self, operation: impl Future<Output = ()> + Send + 'static) {
+    pub(crate) fn drive(&self, operation: impl Future<Output = ()> + Send + 'static) {
         self.start(operation.boxed());
     }
 
     /// Like `drive`, without a box. The compiler generates a whole task for each type of `operation`.
-    pub fn start(&self, operation: impl Future<Output = ()> + Send + 'static) {
+    pub(crate) fn start(&self, operation: impl Future<Output = ()> + Send + 'static) {
         let guard = OperationGuard::new(&self.in_flight);
         let operation = operation.map(move |()| drop(guard));
         let first = match &self.executor {

@@ -49,7 +49,7 @@ struct State {
 
 impl InFlightRequests {
     /// Registers a request that has arrived.
-    pub fn begin(&self, unique: u64, summary: RequestSummary) {
+    pub(crate) fn begin(&self, unique: u64, summary: RequestSummary) {
         let since = Instant::now();
         let state =
             State { summary, since, interrupted: false, abandoned: false, is_timed_out: false, wakers: Vec::new() };
@@ -72,7 +72,7 @@ impl InFlightRequests {
 
     /// Removes a request just before its reply, and records its latency and the file data that it has moved. Returns
     /// whether it has timed out.
-    pub fn end(&self, unique: u64, data_bytes: u64) -> bool {
+    pub(crate) fn end(&self, unique: u64, data_bytes: u64) -> bool {
         let Some(state) = self.requests.lock().remove(&unique) else { return false };
         let now = Instant::now();
         self.latencies.lock().entry(state.summary.call).or_default().record(now - state.since);
@@ -111,7 +111,7 @@ impl InFlightRequests {
     }
 
     /// Marks a request as interrupted, and wakes its operation. Returns false if the request is not in flight.
-    pub fn interrupt(&self, unique: u64) -> bool {
+    pub(crate) fn interrupt(&self, unique: u64) -> bool {
         let wakers = match self.requests.lock().get_mut(&unique) {
             Some(state) => {
                 state.interrupted = true;
@@ -127,7 +127,7 @@ impl InFlightRequests {
 
     /// Interrupts all requests for good, because the session has ended. The writeback of mappings is exempt, since its
     /// data should still reach the disk.
-    pub fn abandon(&self) {
+    pub(crate) fn abandon(&self) {
         let mut wakers = Vec::new();
         for state in
             self.requests.lock().values_mut().filter(|state| state.summary.pid != 0 || state.summary.call != "WRITE")
@@ -153,13 +153,13 @@ pub struct Interruption {
 }
 
 impl Interruption {
-    pub fn of(requests: &Arc<InFlightRequests>, unique: u64, pid: u32) -> Self {
+    pub(crate) fn of(requests: &Arc<InFlightRequests>, unique: u64, pid: u32) -> Self {
         Self { requests: Arc::clone(requests), unique, pid }
     }
 
     /// An `Interruption` that never occurs, for a request that cannot be interrupted.
     #[must_use]
-    pub fn never() -> Self {
+    pub(crate) fn never() -> Self {
         Self { requests: Arc::default(), unique: 0, pid: 0 }
     }
 

@@ -114,7 +114,7 @@ impl Ioctl {
     ///
     /// # Errors
     /// ENOTTY for an unsupported ioctl, EINVAL for malformed input, EOPNOTSUPP for unsupported flags.
-    pub fn parse(command: u32, data: &[u8]) -> Result<Self, Errno> {
+    pub(crate) fn parse(command: u32, data: &[u8]) -> Result<Self, Errno> {
         Ok(match command {
             GETFLAGS | GETFLAGS_32 => Self::Flags,
             SETFLAGS | SETFLAGS_32 => set_flags(number(data, 0)?)?,
@@ -141,14 +141,14 @@ impl Ioctl {
     }
 
     /// Whether the result depends on the caller's capabilities.
-    pub const fn is_privileged(&self) -> bool {
+    pub(crate) const fn is_privileged(&self) -> bool {
         matches!(self, Self::SetFlags { .. } | Self::SetLabel(_) | Self::Trim(_) | Self::Quota { .. } | Self::ShutDown)
     }
 }
 
 impl IoctlReply {
     /// Encodes the result for the caller's buffer of `len_max` bytes.
-    pub fn bytes(&self, len_max: usize) -> Vec<u8> {
+    pub(crate) fn bytes(&self, len_max: usize) -> Vec<u8> {
         let mut bytes = match self {
             Self::Done => Vec::new(),
             Self::Flags(flags) => bits(*flags, |(_, flag, _)| *flag).to_ne_bytes().to_vec(),

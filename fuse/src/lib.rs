@@ -70,7 +70,7 @@ impl Errno {
     /// ENOTTY: unsupported ioctl.
     pub const NOTTY: Self = Self(25);
     /// ERANGE: the result does not fit into the caller's buffer.
-    pub const RANGE: Self = Self(34);
+    pub(crate) const RANGE: Self = Self(34);
     /// EOPNOTSUPP: the filesystem does not support the operation.
     pub const OPNOTSUPP: Self = Self(95);
     /// EIO: a failure that the caller cannot correct.
@@ -80,7 +80,7 @@ impl Errno {
     /// EAGAIN: try again later.
     pub const AGAIN: Self = Self(11);
     /// EPROTO: there is no common protocol version.
-    pub const PROTO: Self = Self(71);
+    pub(crate) const PROTO: Self = Self(71);
     /// EDEADLK
     pub const DEADLK: Self = Self(35);
     /// ENOLCK

@@ -6,7 +6,7 @@ use parking_lot::Mutex;
 use support::proc::Status;
 
 /// The user and group of a request that creates no inode, once the mount allows idmapped mounts.
-pub const UNKNOWN_ID: u32 = u32::MAX;
+pub(crate) const UNKNOWN_ID: u32 = u32::MAX;
 
 /// The access mode of an open.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -38,7 +38,7 @@ pub struct Intent {
 }
 
 impl Intent {
-    pub const fn of_open(flags: u32) -> Self {
+    pub(crate) const fn of_open(flags: u32) -> Self {
         let flags = flags.cast_signed();
         let access = match flags & libc::O_ACCMODE {
             libc::O_RDONLY => AccessMode::Read,
@@ -97,7 +97,7 @@ impl Requester {
 
 /// Fills in omitted credentials from /proc. They stay unknown, and so unprivileged, for a thread that the daemon cannot
 /// see, and for a kernel thread: nfsd acts with its client's credentials, which /proc does not show.
-pub fn identify(caller: Caller, thread: u32) -> Caller {
+pub(crate) fn identify(caller: Caller, thread: u32) -> Caller {
     if caller.uid != UNKNOWN_ID {
         return caller;
     }

@@ -21,7 +21,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const HARMLESS: [u32; 8] = [17, 18, 19, 20, 21, 22, 23, 28];
 
 /// An `Interrupt` that fires when a signal is killing the requesting process, or the session has ended.
-pub struct FatalSignal(pub Interruption);
+pub(crate) struct FatalSignal(pub Interruption);
 
 impl Interrupt for FatalSignal {
     fn came(&self) -> Pin<Box<dyn Future<Output = ()> + Send + '_>> {
@@ -35,7 +35,7 @@ impl Interrupt for FatalSignal {
 }
 
 /// Whether a fatal signal is pending for the thread. That is assumed if `/proc` does not show the thread.
-pub fn is_dying(pid: u32) -> bool {
+pub(crate) fn is_dying(pid: u32) -> bool {
     Status::of(pid).is_none_or(|status| has_fatal_signal(&status))
 }
 

@@ -10,7 +10,11 @@ use node::admin::corruption;
 ///
 /// # Errors
 /// A read failed.
-pub async fn read(device: &dyn BlockDevice, area: Option<&Area>, live: &[String]) -> Result<Faults, DeviceError> {
+pub(crate) async fn read(
+    device: &dyn BlockDevice,
+    area: Option<&Area>,
+    live: &[String],
+) -> Result<Faults, DeviceError> {
     let mut faults = corruption::read(device).await?;
     if let Some(area) = area {
         let table = FaultTable::read(area).await?;

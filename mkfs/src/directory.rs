@@ -13,7 +13,7 @@ use crate::tree::Tree;
 
 /// An entry of a directory.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Entry {
+pub(crate) struct Entry {
     /// Name.
     pub name: String,
     /// The inode's formal number.
@@ -54,7 +54,7 @@ pub struct Leaf {
 impl Shape {
     /// The shape of a directory with these names, `.` and `..` included.
     #[must_use]
-    pub fn new<'a>(names: impl Iterator<Item = &'a str>, block_size: BlockSize) -> Self {
+    pub(crate) fn new<'a>(names: impl Iterator<Item = &'a str>, block_size: BlockSize) -> Self {
         let names: Vec<&str> = names.collect();
         let space: usize = names.iter().map(|name| dirent::space_for(name.len())).sum();
         if space <= block_size.stuffed_bytes_max() {
@@ -75,7 +75,7 @@ impl Shape {
 
     /// Blocks of the directory, its dinode included.
     #[must_use]
-    pub fn blocks(&self) -> u64 {
+    pub(crate) fn blocks(&self) -> u64 {
         self.hashed.as_ref().map_or(1, |hashed| hashed.table.blocks() + hashed.leaves.len() as u64)
     }
 }

@@ -6,15 +6,15 @@ pub use fs_core::types::attr::Timestamp;
 use uuid::Uuid;
 
 /// A mebibyte, in bytes.
-pub const MIB: u64 = 1 << 20;
+pub(crate) const MIB: u64 = 1 << 20;
 /// The default number of journals, if they fit.
-pub const JOURNALS_DEFAULT: u32 = 8;
+pub(crate) const JOURNALS_DEFAULT: u32 = 8;
 /// The maximum number of journals, which is the maximum number of slots in a cluster area.
 pub const JOURNALS_MAX: u32 = 128;
 /// Smallest journal that `fsck.gfs2` and the kernel accept, in bytes.
 pub const JOURNAL_BYTES_MIN: u64 = 8 * MIB;
 /// Largest journal, in bytes.
-pub const JOURNAL_BYTES_MAX: u64 = 1024 * MIB;
+pub(crate) const JOURNAL_BYTES_MAX: u64 = 1024 * MIB;
 /// Unless the user gives their number, the journals take at most the volume's size divided by this.
 pub(crate) const JOURNALS_SHARE: u64 = 4;
 

@@ -179,7 +179,7 @@ impl Plan {
 
     /// Blocks in use of the resource group with this number.
     #[must_use]
-    pub fn used_in_rgrp(&self, number: u64) -> u64 {
+    pub(crate) fn used_in_rgrp(&self, number: u64) -> u64 {
         match number.cmp(&u64::from(self.journals)) {
             std::cmp::Ordering::Less => self.node_files.blocks(),
             std::cmp::Ordering::Equal => self.shared_files.blocks(),
@@ -196,7 +196,7 @@ impl Plan {
 
     /// Inodes of a new volume.
     #[must_use]
-    pub fn dinodes(&self) -> u64 {
+    pub(crate) fn dinodes(&self) -> u64 {
         self.shared.next_formal - 1
     }
 

@@ -25,12 +25,12 @@ pub struct Rgrps {
 impl Rgrps {
     /// An empty layout whose first group will start at block `first`.
     #[must_use]
-    pub const fn starting_at(first: u64, block_size: BlockSize) -> Self {
+    pub(crate) const fn starting_at(first: u64, block_size: BlockSize) -> Self {
         Self { series: Vec::new(), end: first, block_size }
     }
 
     /// Adds `count` groups of `span` blocks each. Returns `None` if no resource group can have that size.
-    pub fn append(&mut self, count: u64, span: u64) -> Option<()> {
+    pub(crate) fn append(&mut self, count: u64, span: u64) -> Option<()> {
         if count > 0 {
             let shape = RgrpShape::in_span(span, self.block_size)?;
             self.series.push(Series { first: self.end, span, count, shape });
@@ -41,7 +41,7 @@ impl Rgrps {
 
     /// The first block after the last group.
     #[must_use]
-    pub const fn end(&self) -> u64 {
+    pub(crate) const fn end(&self) -> u64 {
         self.end
     }
 
@@ -53,13 +53,13 @@ impl Rgrps {
 
     /// The total number of data blocks, which the bitmaps describe.
     #[must_use]
-    pub fn data_blocks(&self) -> u64 {
+    pub(crate) fn data_blocks(&self) -> u64 {
         self.series.iter().map(|series| series.count * u64::from(series.shape.data)).sum()
     }
 
     /// The total number of header and bitmap blocks.
     #[must_use]
-    pub fn header_blocks(&self) -> u64 {
+    pub(crate) fn header_blocks(&self) -> u64 {
         self.series.iter().map(|series| series.count * u64::from(series.shape.length)).sum()
     }
 
@@ -100,7 +100,7 @@ impl Series {
 /// The first group is an exception. `first_needs` gives its minimum span for a number of groups, and it takes all
 /// blocks if too few would remain for a second group. `None` if that minimum does not fit.
 #[must_use]
-pub fn divide(
+pub(crate) fn divide(
     blocks: u64,
     target: u64,
     unit: u64,

@@ -13,7 +13,7 @@ use crate::options::MIB;
 use crate::tree::Tree;
 
 /// Size of each quota change file, in bytes.
-pub const QUOTA_CHANGE_BYTES: u64 = MIB;
+pub(crate) const QUOTA_CHANGE_BYTES: u64 = MIB;
 
 /// An inode with an assigned address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -49,7 +49,7 @@ pub struct NodeInodes {
 impl NodeFiles {
     /// The files of a node with a journal of `journal_blocks`.
     #[must_use]
-    pub fn new(journal_blocks: u64, block_size: BlockSize) -> Self {
+    pub(crate) fn new(journal_blocks: u64, block_size: BlockSize) -> Self {
         Self {
             journal: Tree::new(journal_blocks, block_size),
             quota_change: Tree::new(QUOTA_CHANGE_BYTES / block_size.bytes_u64(), block_size),
@@ -58,7 +58,7 @@ impl NodeFiles {
 
     /// All their blocks.
     #[must_use]
-    pub fn blocks(&self) -> u64 {
+    pub(crate) fn blocks(&self) -> u64 {
         self.journal.blocks() + 2 + self.quota_change.blocks()
     }
 
@@ -134,7 +134,7 @@ fn node_names(node: u32) -> [String; 3] {
 impl SharedFiles {
     /// The files of a volume with these numbers of journals and resource groups.
     #[must_use]
-    pub fn new(journals: u32, rgrps: u64, block_size: BlockSize) -> Self {
+    pub(crate) fn new(journals: u32, rgrps: u64, block_size: BlockSize) -> Self {
         let directory = |names: Vec<String>| {
             Shape::new([".", ".."].into_iter().chain(names.iter().map(String::as_str)), block_size)
         };
@@ -154,7 +154,7 @@ impl SharedFiles {
 
     /// All their blocks: inum, statfs, quota and root have one each.
     #[must_use]
-    pub fn blocks(&self) -> u64 {
+    pub(crate) fn blocks(&self) -> u64 {
         self.master.blocks() + self.jindex.blocks() + self.per_node.blocks() + self.rindex.blocks() + 4
     }
 }

@@ -12,7 +12,7 @@ pub struct Tree {
 
 /// A block of the file other than its dinode.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Node {
+pub(crate) enum Node {
     /// An indirect block: the offset of its first child from the dinode, in blocks, and the number of its children.
     Indirect {
         /// Offset of the first child.
@@ -27,7 +27,7 @@ pub enum Node {
 impl Tree {
     /// The tree of a file of `data_blocks`; with none the content is in the dinode.
     #[must_use]
-    pub fn new(data_blocks: u64, block_size: BlockSize) -> Self {
+    pub(crate) fn new(data_blocks: u64, block_size: BlockSize) -> Self {
         let mut levels = Vec::new();
         if data_blocks > 0 {
             let mut count = data_blocks;
@@ -43,24 +43,24 @@ impl Tree {
 
     /// Levels of the tree.
     #[must_use]
-    pub fn height(&self) -> u16 {
+    pub(crate) fn height(&self) -> u16 {
         u16::try_from(self.levels.len()).unwrap_or(u16::MAX)
     }
 
     /// All blocks of the file, the dinode included.
     #[must_use]
-    pub fn blocks(&self) -> u64 {
+    pub(crate) fn blocks(&self) -> u64 {
         1 + self.levels.iter().sum::<u64>()
     }
 
     /// The number of pointers in the dinode. They point to the blocks that follow it, from offset 1 on.
     #[must_use]
-    pub fn root_pointers(&self) -> u64 {
+    pub(crate) fn root_pointers(&self) -> u64 {
         self.levels.first().copied().unwrap_or(0)
     }
 
     /// The blocks that follow the dinode, in disk order.
-    pub fn nodes(&self, block_size: BlockSize) -> impl Iterator<Item = Node> {
+    pub(crate) fn nodes(&self, block_size: BlockSize) -> impl Iterator<Item = Node> {
         let fanout = block_size.indirect_pointers() as u64;
         let mut level_first = 1;
         self.levels.iter().enumerate().flat_map(move |(level, &count)| {

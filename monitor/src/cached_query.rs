@@ -31,7 +31,7 @@ impl<T: Clone + Send + 'static> CachedQuery<T> {
     }
 
     /// Starts the query, unless it is running or its result is fresh.
-    pub fn refresh(&self) {
+    pub(crate) fn refresh(&self) {
         let mut state = self.shared.state.lock();
         if state.running_since.is_some() || state.last.as_ref().is_some_and(|(at, _)| at.elapsed() < self.max_age) {
             return;
@@ -57,7 +57,7 @@ impl<T: Clone + Send + 'static> CachedQuery<T> {
 
     /// A fresh result, or the previous one if the query has timed out.
     #[must_use]
-    pub fn get_or_last(&self) -> Option<T> {
+    pub(crate) fn get_or_last(&self) -> Option<T> {
         self.refresh();
         self.finish_or_last()
     }

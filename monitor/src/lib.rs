@@ -26,6 +26,5 @@ pub mod top;
 pub use cached_query::CachedQuery;
 pub use collector::Collector;
 pub use faults::FaultRow;
-pub use rates::{NodeRates, Sample};
 pub use remedy::Part;
 pub use snapshot::{Event, FenceMethod, Health, Node, Service, Snapshot, Source, Space, Status};

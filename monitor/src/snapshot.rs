@@ -96,7 +96,7 @@ impl Health {
 
     /// Whether programs on this node can at least read the volume.
     #[must_use]
-    pub fn is_usable(self) -> bool {
+    pub(crate) fn is_usable(self) -> bool {
         self <= Self::Frozen
     }
 }
@@ -149,7 +149,7 @@ pub struct Node {
 
 impl Node {
     /// The states, as `lunfs status` prints them.
-    pub const STATES: [&str; 6] = ["member", "suspended", "leaving", "evicted", "unfenced", "recovering"];
+    pub(crate) const STATES: [&str; 6] = ["member", "suspended", "leaving", "evicted", "unfenced", "recovering"];
 }
 
 /// A fencing method.

@@ -12,7 +12,7 @@ pub const GENERATOR: &str = "lib/systemd/system-generators/lunfs";
 
 /// A link to /dev. systemd stops a mount, its bind mounts and their dependents when a source below /dev disappears or
 /// gets another label, and programs then write into the empty directories. It ties no mount to a path through this link.
-pub const DEVICES: &str = "/run/lunfs/dev";
+pub(crate) const DEVICES: &str = "/run/lunfs/dev";
 
 /// Whether systemd manages this machine.
 #[must_use]

@@ -303,7 +303,7 @@ impl Registered {
 
     /// The path of the daemon's control socket.
     #[must_use]
-    pub fn socket(&self) -> PathBuf {
+    pub(crate) fn socket(&self) -> PathBuf {
         socket_of(&self.path)
     }
 

@@ -116,7 +116,7 @@ impl Daemon {
     ///
     /// # Errors
     /// As [`control::Client::call`].
-    pub fn takeover(&self) -> Result<Option<Takeover>, ControlError> {
+    pub(crate) fn takeover(&self) -> Result<Option<Takeover>, ControlError> {
         self.reply_to(Command::Takeover)
     }
 

@@ -43,7 +43,7 @@ pub fn check(target: &Path) -> Result<(), LookupError> {
 
 /// Whether an error says that the daemon behind a path is gone.
 #[must_use]
-pub fn is_dead(error: &io::Error) -> bool {
+pub(crate) fn is_dead(error: &io::Error) -> bool {
     let errno = error.raw_os_error().map(Errno::from_raw_os_error);
     matches!(errno, Some(Errno::NOTCONN | Errno::CONNABORTED))
 }

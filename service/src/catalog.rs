@@ -27,7 +27,7 @@ const VERSION: u32 = 2;
 /// Identifies a service in lock names and in a node's status. It derives from the name, so a service that is removed
 /// and added again waits for its previous instance.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Key(pub(crate) u32);
+pub(crate) struct Key(pub(crate) u32);
 
 impl Key {
     pub(crate) fn of(name: &str) -> Self {

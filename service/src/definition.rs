@@ -8,13 +8,13 @@ use std::str::FromStr;
 use serde::{Deserialize, Serialize};
 
 /// Longest service name or node name, in bytes.
-pub const NAME_MAX_BYTES: usize = 64;
+pub(crate) const NAME_MAX_BYTES: usize = 64;
 /// Most nodes in a priority list.
-pub const NODES_MAX: usize = 64;
+pub(crate) const NODES_MAX: usize = 64;
 /// Most floating addresses of a service.
-pub const ADDRESSES_MAX: usize = 8;
+pub(crate) const ADDRESSES_MAX: usize = 8;
 /// Longest command line or check, in bytes.
-pub const COMMAND_MAX_BYTES: usize = 4096;
+pub(crate) const COMMAND_MAX_BYTES: usize = 4096;
 const UNIT_MAX_BYTES: usize = 255;
 
 /// The reason for refusing a definition or a change.
@@ -64,7 +64,7 @@ impl Definition {
     ///
     /// # Errors
     /// The first violation.
-    pub fn validate(&self) -> Result<(), Invalid> {
+    pub(crate) fn validate(&self) -> Result<(), Invalid> {
         require!(
             is_identifier(&self.name, "-_.", NAME_MAX_BYTES),
             "invalid service name '{}': use up to {NAME_MAX_BYTES} letters, digits, '-', '_' and '.', starting with a \
@@ -101,7 +101,7 @@ impl Definition {
 
     /// Whether the node called `node` may run the service.
     #[must_use]
-    pub fn allows(&self, node: &str) -> bool {
+    pub(crate) fn allows(&self, node: &str) -> bool {
         self.nodes.is_empty() || self.nodes.iter().any(|listed| listed == node)
     }
 }

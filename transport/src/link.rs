@@ -45,13 +45,14 @@ use queue::SendQueue;
 use stream::superseded_explanation;
 use wire::{LinkFrame, Malformed, Messages};
 
-pub use wire::{FRAME_BYTES_MAX, HELLO_BYTES, MESSAGE_BYTES_MAX};
+pub(crate) use wire::FRAME_BYTES_MAX;
+pub use wire::{HELLO_BYTES, MESSAGE_BYTES_MAX};
 
 /// After this many received bytes, an acknowledgement is sent without waiting for an outgoing frame. Well below the
 /// smallest queue, so that a sender never waits for a keepalive.
 const ACKNOWLEDGE_AFTER_BYTES: usize = 64 << 10;
 /// The smallest queue, in bytes; see [`Config::queue_bytes_max`].
-pub const QUEUE_BYTES_MIN: usize = 4 * ACKNOWLEDGE_AFTER_BYTES;
+pub(crate) const QUEUE_BYTES_MIN: usize = 4 * ACKNOWLEDGE_AFTER_BYTES;
 
 /// The fixed parameters of a link.
 #[derive(Clone, Debug)]
@@ -299,7 +300,7 @@ impl Link {
     }
 
     /// When to call `handle(DeadlinePassed)`. The deadline moves with every frame; an early call is harmless.
-    pub fn next_deadline(&self) -> Option<Duration> {
+    pub(crate) fn next_deadline(&self) -> Option<Duration> {
         let timeout_at = self.received_at + self.config.silence;
         match self.connection {
             ConnectionState::None | ConnectionState::Closing { .. } => None,

@@ -43,9 +43,9 @@ pub const ANSWER_BYTES: usize = KEY_BYTES + ANSWER_PAYLOAD_BYTES + TAG_BYTES;
 /// How much longer a record is than its frame, in bytes.
 pub const RECORD_OVERHEAD_BYTES: usize = LENGTH_BYTES + TAG_BYTES;
 /// Longest record, in bytes.
-pub const RECORD_BYTES_MAX: usize = LENGTH_BYTES + u16::MAX as usize;
+pub(crate) const RECORD_BYTES_MAX: usize = LENGTH_BYTES + u16::MAX as usize;
 /// Size of a record's length prefix, in bytes.
-pub const LENGTH_BYTES: usize = 2;
+pub(crate) const LENGTH_BYTES: usize = 2;
 
 const _: () = assert!(FRAME_BYTES_MAX + TAG_BYTES == u16::MAX as usize);
 
@@ -155,7 +155,7 @@ impl<'a> Initiator<'a> {
 }
 
 /// The responder's result for a handshake request.
-pub struct HandshakeResponse {
+pub(crate) struct HandshakeResponse {
     /// The response. Send it even if `outcome` is an error: it tells a peer that has the key why it is rejected.
     pub bytes: [u8; ANSWER_BYTES],
     /// The channel and the initiator's ID. Trust them only once the channel has decrypted a record.
@@ -166,7 +166,10 @@ pub struct HandshakeResponse {
 ///
 /// # Errors
 /// [`SecureError::Key`]: the caller must close the connection without sending anything.
-pub fn answer(credentials: &Credentials, request: &[u8; REQUEST_BYTES]) -> Result<HandshakeResponse, SecureError> {
+pub(crate) fn answer(
+    credentials: &Credentials,
+    request: &[u8; REQUEST_BYTES],
+) -> Result<HandshakeResponse, SecureError> {
     let mut state = builder(credentials)?.build_responder()?;
     let mut payload = [0; REQUEST_PAYLOAD_BYTES];
     state.read_message(request, &mut payload)?;
@@ -225,7 +228,7 @@ impl Channel {
     ///
     /// # Errors
     /// [`SecureError::Key`]: the record is forged, replayed or out of order. The caller must discard the channel.
-    pub fn open(&mut self, sealed: &[u8]) -> Result<Vec<u8>, SecureError> {
+    pub(crate) fn open(&mut self, sealed: &[u8]) -> Result<Vec<u8>, SecureError> {
         // With space for the tag, the cipher decrypts in place.
         let mut frame = vec![0; sealed.len()];
         let length = self.state.read_message(sealed, &mut frame)?;

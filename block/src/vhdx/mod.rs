@@ -43,7 +43,7 @@ pub(crate) use format::SIGNATURE;
 pub use inspect::{checkpoint_of, file_offset, is_vhdx};
 
 /// An open `.vhdx` file.
-pub struct VhdxDevice {
+pub(crate) struct VhdxDevice {
     raw: RawDevice,
     disk: Arc<OpenDisk>,
     geometry: Geometry,

@@ -102,7 +102,7 @@ pub struct Protocols {
 impl Protocols {
     /// The newest version that lies in all ranges.
     #[must_use]
-    pub fn in_common(all: impl IntoIterator<Item = Self>) -> Option<u8> {
+    pub(crate) fn in_common(all: impl IntoIterator<Item = Self>) -> Option<u8> {
         let everything = Self { oldest: 0, newest: u8::MAX };
         let common = all.into_iter().fold(everything, |common, one| Self {
             oldest: common.oldest.max(one.oldest),

@@ -97,7 +97,7 @@ impl Heartbeat {
 
     /// As `encode`, with an optional tolerance.
     #[must_use]
-    pub fn encode_with(&self, tolerance: Option<Tolerance>, seal: &Seal, offset: u64) -> Vec<u8> {
+    pub(crate) fn encode_with(&self, tolerance: Option<Tolerance>, seal: &Seal, offset: u64) -> Vec<u8> {
         self.encode_full(None, tolerance, TieBreakFlags::default(), None, seal, offset)
     }
 
@@ -148,7 +148,7 @@ impl Heartbeat {
     ///
     /// # Errors
     /// The first check that the record fails.
-    pub fn decode_with(seal: &Seal, offset: u64, record: &[u8]) -> Result<(Self, Option<Tolerance>), Flaw> {
+    pub(crate) fn decode_with(seal: &Seal, offset: u64, record: &[u8]) -> Result<(Self, Option<Tolerance>), Flaw> {
         let body = seal.open(Kind::Heartbeat, offset, record)?;
         let (raw, _) = RawHeartbeat::read_from_prefix(body).map_err(|_| Flaw::Short)?;
         let state = [

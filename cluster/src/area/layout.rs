@@ -6,11 +6,11 @@ use crate::id::SlotNo;
 /// The size of a header, a join request and a heartbeat.
 pub const SECTOR_BYTES: u64 = 4096;
 /// The size of one copy of a slot's Paxos register.
-pub const REGISTER_BYTES: u64 = 8192;
+pub(crate) const REGISTER_BYTES: u64 = 8192;
 /// The size of a slot: the heartbeat, then two copies of the register.
 pub const SLOT_BYTES: u64 = SECTOR_BYTES + 2 * REGISTER_BYTES;
 /// The size of an event log ring.
-pub const RING_BYTES: u64 = 16 * 1024;
+pub(crate) const RING_BYTES: u64 = 16 * 1024;
 
 /// Volumes of at least this size have the large layout.
 const LARGE_VOLUME_BYTES_MIN: u64 = 1 << 30;

@@ -13,7 +13,7 @@ pub(crate) const VERSION_BYTES: usize = 24;
 /// The version that this program stores.
 const OWN: &str = env!("CARGO_PKG_VERSION");
 /// The version of the releases that store none.
-pub const UNSTATED: &str = "0.1.0";
+pub(crate) const UNSTATED: &str = "0.1.0";
 
 const _: () = assert!(OWN.len() <= VERSION_BYTES);
 
@@ -54,7 +54,7 @@ impl LunfsVersion {
 
     /// Whether a node of this version may be in one cluster with this program.
     #[must_use]
-    pub fn is_supported(self) -> bool {
+    pub(crate) fn is_supported(self) -> bool {
         self.series() >= series_of(Self::OLDEST_SUPPORTED)
     }
 }

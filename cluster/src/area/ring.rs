@@ -17,7 +17,7 @@ const HEAD_BYTES: usize = 32;
 /// The maximum length of an entry's text, in bytes.
 pub const TEXT_BYTES_MAX: usize = 4096 - SEAL_BYTES - HEAD_BYTES;
 /// The number of entries in a ring.
-pub const ENTRY_COUNT: u64 = RING_BYTES / SECTOR_BYTES;
+pub(crate) const ENTRY_COUNT: u64 = RING_BYTES / SECTOR_BYTES;
 
 /// One sector of an event log ring.
 #[derive(Debug, Clone, PartialEq, Eq)]

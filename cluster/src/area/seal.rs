@@ -5,9 +5,9 @@ use zerocopy::byteorder::big_endian::{U16, U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
 /// "LUNC".
-pub const MAGIC: u32 = 0x4c55_4e43;
+pub(crate) const MAGIC: u32 = 0x4c55_4e43;
 /// Version of the area's format.
-pub const VERSION: u16 = 2;
+pub(crate) const VERSION: u16 = 2;
 /// A header with 1 in this byte has [version 3](super::header_version). An update changes only the first 512 bytes.
 pub(super) const FEATURE_AT: usize = 511;
 
@@ -153,7 +153,7 @@ impl Seal {
     ///
     /// # Errors
     /// The first check that the record fails.
-    pub fn open<'a>(&self, kind: Kind, offset: u64, record: &'a [u8]) -> Result<&'a [u8], Flaw> {
+    pub(crate) fn open<'a>(&self, kind: Kind, offset: u64, record: &'a [u8]) -> Result<&'a [u8], Flaw> {
         let (head, body) = check_form(kind, record)?;
         if head.cluster != self.cluster {
             return Err(Flaw::Cluster);

@@ -74,7 +74,7 @@ impl Slot {
 impl Survey {
     /// Decodes `area`, the bytes of the area that `header` describes.
     #[must_use]
-    pub fn decode(header: &Header, area: &[u8]) -> Self {
+    pub(crate) fn decode(header: &Header, area: &[u8]) -> Self {
         let seal = &header.seal;
         let layout = &header.layout;
         let slot = |number| Slot {

@@ -10,7 +10,7 @@ use crate::times::DeadAfter;
 /// The volume's `dead_after`. Every node copies the setting with the highest serial number that it reads into its own
 /// heartbeats, so the setting outlives the nodes and needs no agreement.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Setting {
+pub(crate) struct Setting {
     /// Increases with each change.
     pub serial: u64,
     /// The value.
@@ -19,7 +19,7 @@ pub struct Setting {
 
 /// The eviction limits on which a node relies after this heartbeat. Its peers apply these values to it, not their own.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Tolerance {
+pub(crate) struct Tolerance {
     /// The time without disk heartbeats and membership datagrams after which the node may be evicted.
     pub dead_after: DeadAfter,
     /// The node may keep services running after its lease has expired.

@@ -44,7 +44,7 @@ pub enum Ending {
 }
 
 impl Ending {
-    pub const fn is_abrupt(self) -> bool {
+    pub(crate) const fn is_abrupt(self) -> bool {
         matches!(self, Self::Died | Self::Hung)
     }
 }
@@ -60,7 +60,7 @@ pub struct Backoff {
 
 impl Backoff {
     /// The delay of the next attempt. Programs wait meanwhile, so it stays short after a daemon that has served.
-    pub fn delay(self) -> Span {
+    pub(crate) fn delay(self) -> Span {
         let doubled = |times: u32, max_ms: u64| Span::ms((250 << times.min(10)).min(max_ms));
         match (self.failed, self.early_exits) {
             (0, 0 | 1) => Span(0),
@@ -69,7 +69,7 @@ impl Backoff {
         }
     }
 
-    pub const fn after_failure(self) -> Self {
+    pub(crate) const fn after_failure(self) -> Self {
         Self { failed: self.failed.saturating_add(1), ..self }
     }
 }

@@ -46,7 +46,7 @@ pub fn arguments_with(flag: &str) -> Vec<OsString> {
 ///
 /// # Errors
 /// The daemon reports an error, cannot be started, or exits without a report; or a signal interrupts the wait.
-pub fn start(arguments: &[OsString]) -> Result<(), DaemonError> {
+pub(crate) fn start(arguments: &[OsString]) -> Result<(), DaemonError> {
     let mut all = std::env::args_os();
     let name = all.next().unwrap_or_else(|| "lunfs".into());
     let program = std::env::current_exe().map_err(DaemonError::system("locating the lunfs executable"))?;
@@ -98,7 +98,7 @@ fn parse_report(text: &str) -> Option<(u8, String)> {
 
 /// The daemon's end of the pipe on which it reports the outcome of the mount.
 #[derive(Debug)]
-pub struct Reporter {
+pub(crate) struct Reporter {
     pipe: Option<File>,
     /// The only strong reference. The report drops it, and with it the note.
     waiting: Option<Arc<Mutex<Option<WaitingNote>>>>,
@@ -107,7 +107,7 @@ pub struct Reporter {
 impl Reporter {
     /// A reporter without a pipe, for a daemon that runs in the foreground.
     #[must_use]
-    pub fn foreground() -> Self {
+    pub(crate) fn foreground() -> Self {
         Self { pipe: None, waiting: None }
     }
 
@@ -116,7 +116,7 @@ impl Reporter {
     ///
     /// # Errors
     /// The standard descriptors cannot be redirected.
-    pub fn of_daemon() -> io::Result<Self> {
+    pub(crate) fn of_daemon() -> io::Result<Self> {
         Self::of_daemon_keeping(&[])
     }
 
@@ -151,7 +151,7 @@ impl Reporter {
 
     /// Whether the mount command still waits for the report. Also true in the foreground and after the report.
     #[must_use]
-    pub fn is_awaited(&self) -> bool {
+    pub(crate) fn is_awaited(&self) -> bool {
         let Some(pipe) = &self.pipe else { return true };
         let mut ends = [PollFd::new(pipe, PollFlags::empty())];
         let now = Timespec { tv_sec: 0, tv_nsec: 0 };
@@ -161,13 +161,13 @@ impl Reporter {
 
     /// Whether the report is still to be made.
     #[must_use]
-    pub fn is_reporting(&self) -> bool {
+    pub(crate) fn is_reporting(&self) -> bool {
         self.pipe.is_some()
     }
 
     /// Sends the report and detaches from the terminal. Returns false if the mount command no longer reads the pipe.
     /// Only the first call has an effect.
-    pub fn report(&mut self, status: u8, message: &str) -> bool {
+    pub(crate) fn report(&mut self, status: u8, message: &str) -> bool {
         self.waiting = None;
         let Some(mut pipe) = self.pipe.take() else { return true };
         // Not earlier, because an automount point admits only the process group that systemd started to mount it. The

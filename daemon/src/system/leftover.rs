@@ -17,7 +17,7 @@ use crate::error::DaemonError;
 ///
 /// # Errors
 /// One of them cannot be unmounted.
-pub fn clear_target(point: &Path) -> Result<(), DaemonError> {
+pub(crate) fn clear_target(point: &Path) -> Result<(), DaemonError> {
     // Dead mounts can be stacked. mountinfo is read again each time, because a lazy unmount may remove several.
     while let Some(dead) = read()?.iter().rev().find(|mount| mount.point == point && is_dead(mount)) {
         detach(dead)?;
@@ -30,7 +30,7 @@ pub fn clear_target(point: &Path) -> Result<(), DaemonError> {
 ///
 /// # Errors
 /// mountinfo or the daemon's record cannot be read.
-pub fn wait_for_dying(point: &Path) -> Result<bool, DaemonError> {
+pub(crate) fn wait_for_dying(point: &Path) -> Result<bool, DaemonError> {
     let mounts = read()?;
     let Some(mount) = mountinfo::at(&mounts, point).filter(|mount| mount.is_ours()) else { return Ok(false) };
     if !is_without_daemon(point) {
@@ -61,7 +61,7 @@ pub(crate) fn wait_for_killed(point: &Path) -> Result<(), DaemonError> {
 ///
 /// # Errors
 /// One of them cannot be unmounted.
-pub fn clear_device(device: &Path) -> Result<(), DaemonError> {
+pub(crate) fn clear_device(device: &Path) -> Result<(), DaemonError> {
     for mount in read()?.iter().rev().filter(|mount| mount.is_ours() && is_same_device(&mount.source, device)) {
         detach(mount)?;
     }
@@ -71,7 +71,7 @@ pub fn clear_device(device: &Path) -> Result<(), DaemonError> {
 /// Whether the kernel has a FUSE superblock on a block device. It can have one without a visible mount, if a process
 /// has a file of it open, or if it is mounted in another mount namespace.
 #[must_use]
-pub fn is_held(device: &Path) -> bool {
+pub(crate) fn is_held(device: &Path) -> bool {
     let Ok(metadata) = std::fs::metadata(device) else { return false };
     let number = metadata.rdev();
     let fs = FsId { major: rustix::fs::major(number), minor: rustix::fs::minor(number) };

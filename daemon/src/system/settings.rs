@@ -7,7 +7,7 @@ use super::options::table::{Record, Syntax, TABLE};
 use super::options::{Options, without_secrets};
 
 /// Maps the name of each setting to the option that selects its value.
-pub type Settings = BTreeMap<String, String>;
+pub(crate) type Settings = BTreeMap<String, String>;
 
 /// All settings of a mount with these options. A setting that is absent has its default value.
 #[must_use]
@@ -30,7 +30,7 @@ pub fn of(options: &Options) -> Settings {
 /// The first option in `requested` that would change a setting: the requested option, and the current one if there is
 /// any. Both are for a message, so they lack the options of a fence agent.
 #[must_use]
-pub fn first_change(requested: &Options, current: &Settings) -> Option<(String, Option<String>)> {
+pub(crate) fn first_change(requested: &Options, current: &Settings) -> Option<(String, Option<String>)> {
     let wanted = of(requested);
     let given: BTreeSet<&str> = requested.given.iter().map(|(setting, _)| *setting).collect();
     given.iter().find_map(|name| {

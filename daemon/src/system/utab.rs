@@ -13,12 +13,12 @@ use mounts::mountinfo::FsType;
 const TABLE: &str = "/run/mount/utab";
 
 /// The option of a mount that needs the network.
-pub const NETDEV: &str = "_netdev";
+pub(crate) const NETDEV: &str = "_netdev";
 
 /// Adds the mount to utab, with those of its `options` that belong there: `_netdev`, for `umount -a -O`, and those that
 /// begin with `x-`. mount(8) leaves that to its helpers, and displays these options from utab. Errors are ignored:
 /// without the entry, only these options are missing and umount(8) does not wait for the daemon.
-pub fn enter(kind: FsType, device: &Path, target: &Path, options: &[String]) {
+pub(crate) fn enter(kind: FsType, device: &Path, target: &Path, options: &[String]) {
     if lines_of(target).is_empty() {
         let mut entry = "uhelper=lunfs".to_owned();
         for option in options.iter().filter(|option| *option == NETDEV || option.starts_with("x-")) {
@@ -32,7 +32,7 @@ pub fn enter(kind: FsType, device: &Path, target: &Path, options: &[String]) {
 }
 
 /// Removes the entry if it still exists. If umount(8) tries that later, it finds nothing to do.
-pub fn leave(device: &Path, target: &Path) {
+pub(crate) fn leave(device: &Path, target: &Path) {
     let lines = lines_of(target);
     // Another filesystem may have been mounted there meanwhile.
     if !lines.is_empty() && lines.iter().all(|line| has_field(line, "SRC=", device)) {

@@ -165,7 +165,7 @@ pub struct Payload(pub(super) Arc<[u8]>);
 
 impl Payload {
     /// The largest payload.
-    pub const BYTES_MAX: usize = 16 << 10;
+    pub(crate) const BYTES_MAX: usize = 16 << 10;
 
     /// `None` if `bytes` is too long.
     #[must_use]

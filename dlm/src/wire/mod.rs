@@ -132,7 +132,7 @@ impl Frames {
 
     /// Whether there is nothing to send.
     #[must_use]
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.count == 0 && self.closed.is_empty()
     }
 }

@@ -6,7 +6,7 @@ use crate::format::rgrp::{BlockState, RgrpLocation};
 
 /// A set of block indices.
 #[derive(Debug, Clone)]
-pub struct Avail {
+pub(crate) struct Avail {
     words: Vec<u64>,
     bits: u32,
     count: u32,
@@ -15,13 +15,13 @@ pub struct Avail {
 impl Avail {
     /// The empty set for a group of `bits` blocks.
     #[must_use]
-    pub fn none(bits: u32) -> Self {
+    pub(crate) fn none(bits: u32) -> Self {
         Self { words: vec![0; (bits as usize).div_ceil(64)], bits, count: 0 }
     }
 
     /// How many blocks are in the set.
     #[must_use]
-    pub const fn count(&self) -> u32 {
+    pub(crate) const fn count(&self) -> u32 {
         self.count
     }
 
@@ -30,7 +30,7 @@ impl Avail {
     }
 
     /// Adds a block, unless it is already in the set or out of range.
-    pub fn insert(&mut self, index: u32) {
+    pub(crate) fn insert(&mut self, index: u32) {
         let (word, bit) = Self::word_of(index);
         if index < self.bits
             && let Some(word) = self.words.get_mut(word)
@@ -42,7 +42,7 @@ impl Avail {
     }
 
     /// Removes a block, if it is in the set.
-    pub fn remove(&mut self, index: u32) {
+    pub(crate) fn remove(&mut self, index: u32) {
         let (word, bit) = Self::word_of(index);
         if let Some(word) = self.words.get_mut(word)
             && *word & bit != 0
@@ -54,14 +54,14 @@ impl Avail {
 
     /// Whether the block is in the set.
     #[must_use]
-    pub fn contains(&self, index: u32) -> bool {
+    pub(crate) fn contains(&self, index: u32) -> bool {
         let (word, bit) = Self::word_of(index);
         self.words.get(word).is_some_and(|word| word & bit != 0)
     }
 
     /// The first block of the set at or after `from`.
     #[must_use]
-    pub fn next(&self, from: u32) -> Option<u32> {
+    pub(crate) fn next(&self, from: u32) -> Option<u32> {
         let (mut at, _) = Self::word_of(from);
         let mut word = self.words.get(at)? & (u64::MAX << (from % 64));
         loop {
@@ -75,7 +75,7 @@ impl Avail {
 
     /// The number of contiguous blocks in the set from `from` on, at most `max`.
     #[must_use]
-    pub fn run(&self, from: u32, max: u32) -> u32 {
+    pub(crate) fn run(&self, from: u32, max: u32) -> u32 {
         let mut len = 0;
         while len < max {
             let index = from + len;
@@ -94,7 +94,7 @@ impl Avail {
 /// Scans a group's bitmap, and returns the free blocks and the unlinked dinodes. `blocks` are the group's header and
 /// bitmap blocks.
 #[must_use]
-pub fn scan(location: &RgrpLocation, blocks: &[&[u8]], block_size: BlockSize) -> (Avail, Vec<u32>) {
+pub(crate) fn scan(location: &RgrpLocation, blocks: &[&[u8]], block_size: BlockSize) -> (Avail, Vec<u32>) {
     let mut avail = Avail::none(location.data);
     let mut unlinked = Vec::new();
     let mut index = 0;

@@ -14,7 +14,7 @@ use crate::format::rgrp::{FLAG_NOALLOC, RgrpHeader};
 use crate::types::InodeNo;
 
 /// The default size of a window. It keeps files that are written concurrently from interleaving block by block.
-pub const WINDOW_BLOCKS: u32 = 32;
+pub(crate) const WINDOW_BLOCKS: u32 = 32;
 /// The size of a pool.
 pub(super) const POOL_BLOCKS: u32 = 128;
 /// The owners of the pools. No inode has these numbers, because their blocks precede the superblock.
@@ -45,7 +45,7 @@ pub(super) enum WindowKind {
 
 /// A resource group whose bitmap is in memory. Its blocks are pinned in the cache as long as this exists.
 #[derive(Debug)]
-pub struct Loaded {
+pub(crate) struct Loaded {
     /// Counters as of the running transaction.
     pub header: RgrpHeader,
     /// The blocks that are available for allocation.
@@ -78,7 +78,7 @@ pub(crate) struct SparseChunk {
 impl Loaded {
     /// The state of a group that has just been read.
     #[must_use]
-    pub fn new(header: RgrpHeader, avail: Avail) -> Self {
+    pub(crate) fn new(header: RgrpHeader, avail: Avail) -> Self {
         Self {
             header,
             avail,
@@ -94,7 +94,7 @@ impl Loaded {
 
     /// Whether the header forbids allocation in this group.
     #[must_use]
-    pub const fn is_closed(&self) -> bool {
+    pub(crate) const fn is_closed(&self) -> bool {
         self.header.flags & FLAG_NOALLOC != 0
     }
 
@@ -180,7 +180,7 @@ impl Loaded {
     /// Finds up to `want` contiguous free blocks for `owner`: at `goal` if that is free, else the first run that is
     /// long enough, else the longest. With `windows`, it respects the soft reservations of other inodes.
     #[must_use]
-    pub fn find(&self, goal: u32, want: u32, owner: InodeNo, windows: bool) -> Option<(u32, u32)> {
+    pub(crate) fn find(&self, goal: u32, want: u32, owner: InodeNo, windows: bool) -> Option<(u32, u32)> {
         let at_goal =
             if windows { self.find_at(goal, 0, want, owner) } else { Some((goal, self.avail.run(goal, want))) };
         at_goal
@@ -218,7 +218,7 @@ impl Loaded {
     }
 
     /// Removes a run from the available blocks. With `window`, the blocks after it become a window for `owner`.
-    pub fn take(&mut self, index: u32, len: u32, owner: InodeNo, window: bool) {
+    pub(crate) fn take(&mut self, index: u32, len: u32, owner: InodeNo, window: bool) {
         self.take_with_window(index, len, owner, if window { WINDOW_BLOCKS } else { 0 }, WindowKind::Lasting);
     }
 
@@ -254,7 +254,7 @@ impl Loaded {
     }
 
     /// A generation number for a new inode of this group. Zero is not used.
-    pub fn next_generation(&mut self) -> u64 {
+    pub(crate) fn next_generation(&mut self) -> u64 {
         if self.generation_next == 0 {
             self.generation_next = 1;
         }

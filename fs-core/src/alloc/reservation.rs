@@ -11,7 +11,7 @@ use crate::types::{BlockAddr, InodeNo};
 
 /// Contiguous blocks that are reserved for a transaction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct BlockReservation {
+pub(crate) struct BlockReservation {
     /// First block.
     pub addr: BlockAddr,
     /// Number of the group.
@@ -26,7 +26,7 @@ pub struct BlockReservation {
 
 /// What a block is allocated for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Purpose {
+pub(crate) enum Purpose {
     /// A new inode.
     Dinode,
     /// Indirect blocks, leaves, hash tables.
@@ -102,7 +102,7 @@ impl Rgrps {
     ///
     /// # Errors
     /// `NoSpace` if no group has a free block; `Contended`; errors from reading a group.
-    pub async fn reserve_compact(
+    pub(crate) async fn reserve_compact(
         &self,
         goal: BlockAddr,
         want: u32,
@@ -151,7 +151,7 @@ impl Rgrps {
     ///
     /// # Errors
     /// `NoSpace` if no group has that many; `Contended`; errors from reading a group.
-    pub async fn reserve_in_one_group(
+    pub(crate) async fn reserve_in_one_group(
         &self,
         goal: BlockAddr,
         count: u32,
@@ -270,7 +270,7 @@ impl Rgrps {
     }
 
     /// Cancels an unused reservation, which makes its blocks available again.
-    pub fn cancel_reservation(&self, reservation: &BlockReservation) {
+    pub(crate) fn cancel_reservation(&self, reservation: &BlockReservation) {
         if let Some(group) = self.groups.get(reservation.group)
             && let Some(mut loaded) = self.state(group)
         {

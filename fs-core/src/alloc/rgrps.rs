@@ -33,7 +33,7 @@ use crate::types::{BlockAddr, InodeNo};
 
 /// Contiguous blocks of one group that change to the same state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct BitRun {
+pub(crate) struct BitRun {
     /// Number of the group.
     pub group: usize,
     /// First block, as an index in the group.
@@ -45,7 +45,7 @@ pub struct BitRun {
 }
 
 /// The result of locking a group for a transaction.
-pub enum GroupLock<'a> {
+pub(crate) enum GroupLock<'a> {
     /// The glock was taken by this call.
     New(GlockGuard<'a>),
     /// The transaction already holds the glock.
@@ -98,7 +98,7 @@ impl Rgrps {
     /// `memory_bytes`. A group's generation counter jumps by `generations_ahead` whenever the node acquires the group;
     /// the value differs from mount to mount.
     #[must_use]
-    pub fn new(
+    pub(crate) fn new(
         disk: Arc<Disk>,
         cache: Arc<Cache>,
         glocks: Arc<Glocks>,
@@ -126,7 +126,7 @@ impl Rgrps {
     }
 
     /// Adds those of `locations` that lie after all known groups. They are sorted and do not overlap.
-    pub fn add(&self, locations: Vec<RgrpLocation>) {
+    pub(crate) fn add(&self, locations: Vec<RgrpLocation>) {
         let _adding = self.adding.lock();
         let end = self.groups.count().checked_sub(1).and_then(|last| self.location(last)).map(RgrpLocation::end);
         for location in locations.into_iter().filter(|location| end.is_none_or(|end| location.addr >= end)) {
@@ -165,19 +165,19 @@ impl Rgrps {
 
     /// How many groups there are.
     #[must_use]
-    pub fn count(&self) -> usize {
+    pub(crate) fn count(&self) -> usize {
         self.groups.count()
     }
 
     /// The location of group `number` on the disk.
     #[must_use]
-    pub fn location(&self, number: usize) -> Option<&RgrpLocation> {
+    pub(crate) fn location(&self, number: usize) -> Option<&RgrpLocation> {
         self.groups.get(number).map(|group| &group.location)
     }
 
     /// Blocks that the bitmaps describe, over all groups.
     #[must_use]
-    pub fn blocks_total(&self) -> u64 {
+    pub(crate) fn blocks_total(&self) -> u64 {
         self.blocks_total.load(Ordering::Relaxed)
     }
 
@@ -190,7 +190,7 @@ impl Rgrps {
     ///
     /// # Errors
     /// `PointerRange` when none does.
-    pub fn locate(&self, addr: BlockAddr) -> Result<(usize, u32), FsError> {
+    pub(crate) fn locate(&self, addr: BlockAddr) -> Result<(usize, u32), FsError> {
         let number = self.count_up_to(addr).checked_sub(1);
         number
             .and_then(|number| Some((number, self.groups.get(number)?.location.index_of(addr)?)))
@@ -202,7 +202,7 @@ impl Rgrps {
     ///
     /// # Errors
     /// `PointerRange`.
-    pub fn check_data(&self, addr: BlockAddr, count: u64) -> Result<(), FsError> {
+    pub(crate) fn check_data(&self, addr: BlockAddr, count: u64) -> Result<(), FsError> {
         let outside = CorruptKind::PointerRange { target: addr }.at(addr);
         let last = addr.checked_add(count.saturating_sub(1)).ok_or(outside.clone())?;
         if self.locate(addr)?.0 == self.locate(last)?.0 { Ok(()) } else { Err(outside) }
@@ -210,7 +210,7 @@ impl Rgrps {
 
     /// The last group that begins at or before `addr`, or else the first group.
     #[must_use]
-    pub fn near(&self, addr: BlockAddr) -> usize {
+    pub(crate) fn near(&self, addr: BlockAddr) -> usize {
         self.count_up_to(addr).saturating_sub(1)
     }
 
@@ -326,7 +326,7 @@ impl Rgrps {
     ///
     /// # Errors
     /// `Bug` if the group is unknown or in use.
-    pub fn forget(&self, header: BlockAddr) -> Result<(), FsError> {
+    pub(crate) fn forget(&self, header: BlockAddr) -> Result<(), FsError> {
         let number = self.near(header);
         let Some(group) = self.groups.get(number).filter(|group| group.location.addr == header) else {
             return Err(FsError::Bug("demote request for an unknown resource group"));
@@ -402,7 +402,7 @@ impl Rgrps {
     ///
     /// # Errors
     /// `PointerRange`, `BitmapTransition`, `Contended`; errors from reading the group.
-    pub async fn prepare(
+    pub(crate) async fn prepare(
         &self,
         addr: BlockAddr,
         expected: BlockState,
@@ -422,7 +422,7 @@ impl Rgrps {
     }
 
     /// Ends the use of a group by a change that will not be applied.
-    pub fn leave(&self, run: &BitRun) {
+    pub(crate) fn leave(&self, run: &BitRun) {
         self.exit(run.group);
     }
 
@@ -436,7 +436,7 @@ impl Rgrps {
     ///
     /// # Errors
     /// `PointerRange`, `Contended`; errors from reading the group.
-    pub async fn state_of(&self, addr: BlockAddr, held: &[GlockGuard<'_>]) -> Result<BlockState, FsError> {
+    pub(crate) async fn state_of(&self, addr: BlockAddr, held: &[GlockGuard<'_>]) -> Result<BlockState, FsError> {
         let (number, index) = self.locate(addr)?;
         let _guard = self.lock(number, held).await?;
         let group = self.enter(number).await?;
@@ -450,7 +450,7 @@ impl Rgrps {
     ///
     /// # Errors
     /// As [`Rgrps::state_of`].
-    pub async fn free_after(&self, addr: BlockAddr, count: u32) -> Result<Vec<BlockAddr>, FsError> {
+    pub(crate) async fn free_after(&self, addr: BlockAddr, count: u32) -> Result<Vec<BlockAddr>, FsError> {
         let (number, index) = self.locate(addr)?;
         let name = self.name(number)?;
         if !self.glocks.has(name, Mode::Exclusive) {
@@ -470,7 +470,7 @@ impl Rgrps {
 
     /// The header and bitmap blocks that `runs` change.
     #[must_use]
-    pub fn blocks_of(&self, runs: &[BitRun]) -> BTreeSet<BlockAddr> {
+    pub(crate) fn blocks_of(&self, runs: &[BitRun]) -> BTreeSet<BlockAddr> {
         runs.iter().flat_map(|run| self.blocks_of_run(run)).collect()
     }
 
@@ -490,7 +490,7 @@ impl Rgrps {
     /// # Errors
     /// `BitmapTransition` if a block's state does not allow the change, which means a bug or a corrupt volume. `Bug` if
     /// a group is not in memory.
-    pub fn apply(&self, runs: &[BitRun]) -> Result<(), FsError> {
+    pub(crate) fn apply(&self, runs: &[BitRun]) -> Result<(), FsError> {
         for run in runs {
             // Each run counts as a user of its group, so the group is loaded.
             let group = self.groups.get(run.group).ok_or(FsError::Bug("change to an unknown resource group"))?;
@@ -536,7 +536,7 @@ impl Rgrps {
     }
 
     /// Makes freed blocks available, once the transaction that freed them is durable.
-    pub fn release(&self, runs: &[BitRun]) {
+    pub(crate) fn release(&self, runs: &[BitRun]) {
         for run in runs {
             if let Some(group) = self.groups.get(run.group)
                 && let Some(mut loaded) = self.state(group)
@@ -552,7 +552,7 @@ impl Rgrps {
     ///
     /// # Errors
     /// Errors from reading a group.
-    pub async fn survey(&self) -> Result<RgrpTotals, FsError> {
+    pub(crate) async fn survey(&self) -> Result<RgrpTotals, FsError> {
         let mut survey = RgrpTotals::default();
         for (_, group) in &self.groups {
             let (header, _) = self.lock_and_read(group).await?;
@@ -566,7 +566,7 @@ impl Rgrps {
     ///
     /// # Errors
     /// Errors from reading the group.
-    pub async fn unlinked(&self, number: usize) -> Result<Vec<InodeNo>, FsError> {
+    pub(crate) async fn unlinked(&self, number: usize) -> Result<Vec<InodeNo>, FsError> {
         let Some(group) = self.groups.get(number) else { return Ok(Vec::new()) };
         let (_, blocks) = self.lock_and_read(group).await?;
         let slices: Vec<&[u8]> = blocks.iter().map(|block| &block[..]).collect();
@@ -604,7 +604,7 @@ const fn is_dinode(state: BlockState) -> bool {
 
 /// The sums of the counters of all resource groups.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct RgrpTotals {
+pub(crate) struct RgrpTotals {
     /// Free blocks.
     pub free: u64,
     /// Dinodes, unlinked ones included.

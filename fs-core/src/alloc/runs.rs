@@ -8,7 +8,7 @@ use crate::types::BlockAddr;
 
 /// Runs of blocks with their new states, and the header and bitmap blocks that they change.
 #[derive(Debug, Default)]
-pub struct Runs {
+pub(crate) struct Runs {
     list: Vec<BitRun>,
     headers: BTreeSet<BlockAddr>,
 }
@@ -17,7 +17,7 @@ impl Runs {
     /// Adds `run`, which changes `headers`. A freed run that adjoins the previous freed run is merged into it, on
     /// either side, because files are freed from their end. Returns true in that case. Each run counts as one user of
     /// its group, so the caller must then call `Rgrps::leave`.
-    pub fn add(&mut self, run: BitRun, headers: impl IntoIterator<Item = BlockAddr>) -> bool {
+    pub(crate) fn add(&mut self, run: BitRun, headers: impl IntoIterator<Item = BlockAddr>) -> bool {
         self.headers.extend(headers);
         if let Some(last) = self.list.last_mut()
             && (last.group, last.to, run.to) == (run.group, BlockState::Free, BlockState::Free)
@@ -42,18 +42,18 @@ impl Runs {
 
     /// The runs.
     #[must_use]
-    pub fn list(&self) -> &[BitRun] {
+    pub(crate) fn list(&self) -> &[BitRun] {
         &self.list
     }
 
     /// How many header and bitmap blocks change.
     #[must_use]
-    pub fn headers_len(&self) -> usize {
+    pub(crate) fn headers_len(&self) -> usize {
         self.headers.len()
     }
 
     /// Removes all runs.
-    pub fn clear(&mut self) {
+    pub(crate) fn clear(&mut self) {
         self.list.clear();
         self.headers.clear();
     }

@@ -29,14 +29,14 @@ struct TrimExclusionState {
 /// Ends the ENOSPC retry or the trim batch when it is dropped.
 #[derive(Debug)]
 #[must_use]
-pub struct TrimExclusionGuard<'a> {
+pub(crate) struct TrimExclusionGuard<'a> {
     exclusion: &'a TrimExclusion,
     is_retry: bool,
 }
 
 impl TrimExclusion {
     /// Begins an ENOSPC retry: waits for the current trim batch, and keeps further ones out until the guard is dropped.
-    pub async fn begin_retry(&self) -> TrimExclusionGuard<'_> {
+    pub(crate) async fn begin_retry(&self) -> TrimExclusionGuard<'_> {
         self.state.lock().retries += 1;
         let guard = TrimExclusionGuard { exclusion: self, is_retry: true };
         loop {
@@ -50,7 +50,7 @@ impl TrimExclusion {
 
     /// Begins a trim batch, which may make free blocks unavailable until the guard is dropped. Returns `None` during an
     /// ENOSPC retry, which may be waiting for a lock that the caller holds.
-    pub async fn begin_batch(&self) -> Option<TrimExclusionGuard<'_>> {
+    pub(crate) async fn begin_batch(&self) -> Option<TrimExclusionGuard<'_>> {
         loop {
             let changed = self.changed.notified();
             {
@@ -68,7 +68,7 @@ impl TrimExclusion {
     }
 
     /// Returns when no operation is retrying after ENOSPC.
-    pub async fn until_no_retry(&self) {
+    pub(crate) async fn until_no_retry(&self) {
         loop {
             let changed = self.changed.notified();
             if self.state.lock().retries == 0 {
@@ -96,7 +96,7 @@ impl Drop for TrimExclusionGuard<'_> {
 /// Free blocks of one group that are unavailable while they are discarded.
 #[derive(Debug, Default)]
 #[must_use]
-pub struct TrimBatch {
+pub(crate) struct TrimBatch {
     /// The first block of each run, as an index in the group, and its length.
     pub runs: Vec<(u32, u32)>,
     /// The index at which the next batch begins.
@@ -109,7 +109,7 @@ impl Rgrps {
     ///
     /// # Errors
     /// Errors from reading the group.
-    pub async fn begin_trim(&self, number: usize) -> Result<Option<GlockGuard<'_>>, FsError> {
+    pub(crate) async fn begin_trim(&self, number: usize) -> Result<Option<GlockGuard<'_>>, FsError> {
         let (group, guard) = self.lock_and_enter(number).await?;
         let trimmed = self.state(group).is_none_or(|mut loaded| {
             loaded.trim_is_whole = loaded.frees_pending == 0;
@@ -123,13 +123,13 @@ impl Rgrps {
     }
 
     /// Allows the group to be unloaded again.
-    pub fn end_trim(&self, number: usize) {
+    pub(crate) fn end_trim(&self, number: usize) {
         self.exit(number);
     }
 
     /// Makes free runs of at least `min` blocks between the indices `from` and `end` unavailable, until they total
     /// `enough` blocks. The group is in memory.
-    pub fn take_trim_batch(&self, number: usize, from: u32, end: u32, min: u32, enough: u32) -> TrimBatch {
+    pub(crate) fn take_trim_batch(&self, number: usize, from: u32, end: u32, min: u32, enough: u32) -> TrimBatch {
         let mut batch = TrimBatch { runs: Vec::new(), next: end };
         let Some(group) = self.groups.get(number) else { return batch };
         let Some(mut loaded) = self.state(group) else { return batch };
@@ -154,7 +154,7 @@ impl Rgrps {
     }
 
     /// Makes the blocks of a batch available again.
-    pub fn put_back(&self, number: usize, batch: &TrimBatch) {
+    pub(crate) fn put_back(&self, number: usize, batch: &TrimBatch) {
         let Some(group) = self.groups.get(number) else { return };
         let Some(mut loaded) = self.state(group) else { return };
         for index in batch.runs.iter().flat_map(|(first, len)| *first..first + len) {
@@ -166,7 +166,7 @@ impl Rgrps {
 
     /// Sets the trimmed flag in the cached header, unless a block of the group was freed during the trim. Returns the
     /// address of the header if it has changed. The group is in memory.
-    pub fn mark_trimmed(&self, number: usize) -> Option<BlockAddr> {
+    pub(crate) fn mark_trimmed(&self, number: usize) -> Option<BlockAddr> {
         let group = self.groups.get(number)?;
         let mut loaded = self.state(group)?;
         if !loaded.trim_is_whole {

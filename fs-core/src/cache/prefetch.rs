@@ -105,7 +105,7 @@ impl Drop for Prefetch<'_> {
 
 impl Cache {
     /// Reads the metadata blocks at `addrs` that are not in memory. Their glocks need not be held.
-    pub async fn prefetch(&self, addrs: &[BlockAddr], kind: BlockKind) {
+    pub(crate) async fn prefetch(&self, addrs: &[BlockAddr], kind: BlockKind) {
         self.since(GrantSeq::START).prefetch(addrs.iter().copied(), Some(kind)).read().await;
     }
 

@@ -131,7 +131,7 @@ impl Reader {
     }
 
     /// Reads one block; `None` if it is unreadable or beyond the device.
-    pub async fn one(&self, addr: BlockAddr) -> Option<Image> {
+    pub(crate) async fn one(&self, addr: BlockAddr) -> Option<Image> {
         if addr.0 >= self.block_count {
             return None;
         }

@@ -35,7 +35,7 @@ pub struct Finding {
 impl Finding {
     /// A finding about `block`.
     #[must_use]
-    pub const fn new(rule: Rule, block: BlockAddr) -> Self {
+    pub(crate) const fn new(rule: Rule, block: BlockAddr) -> Self {
         Self { rule, block, inode: None, name: None }
     }
 
@@ -48,7 +48,7 @@ impl Finding {
 
     /// The same, about the directory entry `name`.
     #[must_use]
-    pub fn named(mut self, name: &[u8]) -> Self {
+    pub(crate) fn named(mut self, name: &[u8]) -> Self {
         self.name = Some(name.into());
         self
     }

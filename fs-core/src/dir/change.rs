@@ -20,7 +20,7 @@ use crate::format::meta::BlockKind;
 ///
 /// # Errors
 /// `NameTooLong`, `Invalid` for an invalid name, `TooManyLinks`, `NoSpace`, `Corrupt`, and as [`Edit::edit`].
-pub async fn insert(edit: &mut impl Edit, dir: &mut Dinode, name: &[u8], link: Link) -> Result<(), FsError> {
+pub(crate) async fn insert(edit: &mut impl Edit, dir: &mut Dinode, name: &[u8], link: Link) -> Result<(), FsError> {
     check_name(name)?;
     edit.note_entry_change(dir.ino, name);
     let entries = dir.entries.checked_add(1).ok_or(FsError::TooManyLinks)?;
@@ -36,7 +36,7 @@ pub async fn insert(edit: &mut impl Edit, dir: &mut Dinode, name: &[u8], link: L
 ///
 /// # Errors
 /// `NotFound`, `Corrupt`, and as [`Edit::edit`].
-pub async fn remove(edit: &mut impl Edit, dir: &mut Dinode, name: &[u8]) -> Result<Link, FsError> {
+pub(crate) async fn remove(edit: &mut impl Edit, dir: &mut Dinode, name: &[u8]) -> Result<Link, FsError> {
     let location = locate(edit, dir, name).await?.ok_or(FsError::NotFound)?;
     edit.note_entry_change(dir.ino, name);
     let corruption = CorruptKind::DirectoryEntries { entries: dir.entries }.at(dir.ino.addr());
@@ -57,7 +57,7 @@ pub async fn remove(edit: &mut impl Edit, dir: &mut Dinode, name: &[u8]) -> Resu
 ///
 /// # Errors
 /// `NotFound`, `Corrupt`, and as [`Edit::edit`].
-pub async fn replace(edit: &mut impl Edit, dir: &Dinode, name: &[u8], link: Link) -> Result<Link, FsError> {
+pub(crate) async fn replace(edit: &mut impl Edit, dir: &Dinode, name: &[u8], link: Link) -> Result<Link, FsError> {
     let location = locate(edit, dir, name).await?.ok_or(FsError::NotFound)?;
     edit.note_entry_change(dir.ino, name);
     let block = edit.edit(location.addr, location.kind()).await?;

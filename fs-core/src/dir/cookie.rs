@@ -22,7 +22,7 @@ pub struct CookieKey(SipHasher13);
 impl CookieKey {
     /// The key of the volume with this UUID.
     #[must_use]
-    pub fn new(uuid: &[u8; 16]) -> Self {
+    pub(crate) fn new(uuid: &[u8; 16]) -> Self {
         Self(SipHasher13::new_with_key(uuid))
     }
 

@@ -18,7 +18,7 @@ use crate::types::BlockAddr;
 
 /// The result of one call of [`free_leaves`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Progress {
+pub(crate) enum Progress {
     /// More leaves remain, from this slot of the hash table on.
     More(u32),
     /// All leaves are freed. The caller frees the blocks of the hash table like those of a file.
@@ -30,7 +30,7 @@ pub enum Progress {
 ///
 /// # Errors
 /// `Corrupt`, and as [`Edit::edit`].
-pub async fn free_leaves(
+pub(crate) async fn free_leaves(
     edit: &mut impl Edit,
     dir: &mut Dinode,
     from: u32,

@@ -28,12 +28,15 @@ mod table;
 mod tests;
 pub(crate) mod verify;
 
-pub use change::{insert, remove, replace};
-pub use cookie::CookieKey;
-pub use free::{Progress, free_leaves};
+pub(crate) use change::insert;
+pub(crate) use change::{remove, replace};
+pub(crate) use cookie::CookieKey;
+pub(crate) use free::Progress;
+pub(crate) use free::free_leaves;
 pub use lookup::lookup;
 pub(crate) use readdir::leaves_after;
-pub use readdir::{read, read_after};
+pub(crate) use readdir::read;
+pub(crate) use readdir::read_after;
 
 use crate::error::{CorruptKind, FsError};
 use crate::format::dinode::{self, Dinode};
@@ -76,7 +79,7 @@ impl From<DirentTarget<'_>> for Link {
 
 /// Writes `.` and `..` of a new directory after the dinode header in `block`. Its [`Dinode`] must have 2 entries,
 /// height 0, and the size of the stuffed area.
-pub fn new_directory(block: &mut [u8], ino: InodeNo, formal: u64, parent: InodeNo, parent_formal: u64) {
+pub(crate) fn new_directory(block: &mut [u8], ino: InodeNo, formal: u64, parent: InodeNo, parent_formal: u64) {
     let area = area::part_mut(block, dinode::HEADER_BYTES);
     area.fill(0);
     let dot = Link { ino, formal, kind: FileKind::Directory };
@@ -91,7 +94,7 @@ pub fn new_directory(block: &mut [u8], ino: InodeNo, formal: u64, parent: InodeN
 ///
 /// # Errors
 /// `DirectoryEntries` if its entry count is below 2.
-pub fn is_empty(dir: &Dinode) -> Result<bool, FsError> {
+pub(crate) fn is_empty(dir: &Dinode) -> Result<bool, FsError> {
     if dir.entries < 2 {
         return Err(CorruptKind::DirectoryEntries { entries: dir.entries }.at(dir.ino.addr()));
     }

@@ -26,7 +26,7 @@ use crate::types::{BlockAddr, DirEntry};
 ///
 /// # Errors
 /// `Corrupt`, and as [`Blocks::meta`].
-pub async fn read(
+pub(crate) async fn read(
     blocks: &impl Blocks,
     dir: &Dinode,
     after: u64,
@@ -63,7 +63,7 @@ pub async fn read(
 ///
 /// # Errors
 /// As [`read`].
-pub async fn read_after(
+pub(crate) async fn read_after(
     blocks: &impl Blocks,
     dir: &Dinode,
     name: &[u8],

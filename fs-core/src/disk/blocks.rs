@@ -33,7 +33,7 @@ pub trait Blocks: Sync {
 
 /// Changes blocks in a transaction. No change is visible to other operations or on disk until the transaction is
 /// applied as a whole, and a dropped transaction has no effect. Every step may therefore fail.
-pub trait Edit: Blocks + Send {
+pub(crate) trait Edit: Blocks + Send {
     /// The metadata block at `addr`, to be changed.
     ///
     /// # Errors

@@ -25,18 +25,18 @@ impl Default for Health {
 
 impl Health {
     /// The error that made the node withdraw.
-    pub fn cause(&self) -> Option<&FsError> {
+    pub(crate) fn cause(&self) -> Option<&FsError> {
         self.cause.get()
     }
 
     /// # Errors
     /// `Withdrawn` after [`Health::withdraw`].
-    pub fn check(&self) -> Result<(), FsError> {
+    pub(crate) fn check(&self) -> Result<(), FsError> {
         if self.cause.get().is_some() { Err(FsError::Withdrawn) } else { Ok(()) }
     }
 
     /// Withdraws because of `error`. Only the first call counts, and is logged.
-    pub fn withdraw(&self, error: &FsError) {
+    pub(crate) fn withdraw(&self, error: &FsError) {
         if self.cause.set(error.clone()).is_ok() {
             match error {
                 // The node has logged why it closed the lease gate.
@@ -50,7 +50,7 @@ impl Health {
     }
 
     /// Ready when the node has withdrawn.
-    pub async fn until_withdrawn(&self) {
+    pub(crate) async fn until_withdrawn(&self) {
         self.withdrawal.acquire().await.ok();
     }
 }

@@ -13,7 +13,7 @@ use crate::error::one_line;
 use crate::types::{BlockAddr, InodeNo};
 
 /// The size of the record. Further blocks are only counted.
-pub const UNREADABLE_BLOCKS_MAX: usize = 1024;
+pub(crate) const UNREADABLE_BLOCKS_MAX: usize = 1024;
 /// At most [`LOG_BURST`] messages are logged in this time.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
 const LOG_BURST: u32 = 10;

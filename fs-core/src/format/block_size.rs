@@ -96,19 +96,19 @@ impl BlockSize {
 
     /// Block numbers in a log descriptor.
     #[must_use]
-    pub const fn descriptor_pointers(self) -> usize {
+    pub(crate) const fn descriptor_pointers(self) -> usize {
         (self.bytes() - log::DESCRIPTOR_BYTES) / 8
     }
 
     /// Bytes of bitmap in the header block of a resource group.
     #[must_use]
-    pub const fn bitmap_bytes_first(self) -> usize {
+    pub(crate) const fn bitmap_bytes_first(self) -> usize {
         self.bytes() - rgrp::HEADER_BYTES
     }
 
     /// Bytes of bitmap in each further block of a resource group's header.
     #[must_use]
-    pub const fn bitmap_bytes_next(self) -> usize {
+    pub(crate) const fn bitmap_bytes_next(self) -> usize {
         self.payload_bytes()
     }
 
@@ -124,7 +124,7 @@ impl BlockSize {
 
     /// Bytes of a file that a metadata tree of `height` addresses; `u64::MAX` when it is more.
     #[must_use]
-    pub const fn capacity_bytes(self, height: u16) -> u64 {
+    pub(crate) const fn capacity_bytes(self, height: u16) -> u64 {
         if height == 0 {
             return self.stuffed_bytes_max() as u64;
         }

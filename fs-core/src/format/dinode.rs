@@ -15,7 +15,7 @@ pub const HEADER_BYTES: usize = size_of::<RawDinode>();
 /// Deepest hash table of a directory.
 pub const DIR_DEPTH_MAX: u16 = 17;
 /// `payload_format` of a directory whose entries are in its dinode.
-pub const PAYLOAD_DIRENTS: u32 = 1200;
+pub(crate) const PAYLOAD_DIRENTS: u32 = 1200;
 
 /// Bits of `di_flags`.
 pub mod flags {
@@ -323,7 +323,7 @@ impl Dinode {
 
     /// The content goes through the journal.
     #[must_use]
-    pub const fn is_journaled(&self) -> bool {
+    pub(crate) const fn is_journaled(&self) -> bool {
         self.flags & flags::JDATA != 0
     }
 }

@@ -5,10 +5,11 @@ use zerocopy::{FromBytes, FromZeros, Immutable, IntoBytes};
 use super::dinode::{RawDinode, flags};
 use super::system_files::RawQuota;
 use super::{U32, U64};
-pub use crate::types::quota::{DIRECTORY_HEADER_ID as HEADER_ID, DIRECTORY_IDS as IDS};
+pub use crate::types::quota::DIRECTORY_HEADER_ID as HEADER_ID;
+pub(crate) use crate::types::quota::DIRECTORY_IDS as IDS;
 
 /// The version of these records.
-pub const VERSION: u32 = 1;
+pub(crate) const VERSION: u32 = 1;
 /// The sector of the certificate, which declares the counts valid. `fsck.gfs2 -y` zeroes it.
 pub const CERTIFICATE_OFFSET_BYTES: u64 = 49152;
 pub(crate) const CERTIFICATE_BYTES: usize = 4096;

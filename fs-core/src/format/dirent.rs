@@ -17,7 +17,7 @@ pub const LEAF_HEADER_BYTES: usize = size_of::<RawLeaf>();
 /// Longest name, in bytes.
 pub const NAME_BYTES_MAX: usize = 255;
 /// `lf_dirent_format`.
-pub const DIRENT_FORMAT: u32 = 1200;
+pub(crate) const DIRENT_FORMAT: u32 = 1200;
 
 /// Header of a directory entry. Entries chain by `rec_len` to the very end of their area.
 #[derive(Debug, Clone, Copy, FromBytes, IntoBytes, Immutable, KnownLayout)]
@@ -114,7 +114,7 @@ pub struct DirentTarget<'a> {
 impl Dirent<'_> {
     /// Bytes that the entry itself needs; the rest up to `rec_len` is free.
     #[must_use]
-    pub fn used(&self) -> usize {
+    pub(crate) fn used(&self) -> usize {
         self.target.map_or(0, |target| space_for(target.name.len()))
     }
 }
@@ -208,17 +208,17 @@ pub fn write(area: &mut [u8], offset: usize, rec_len: usize, target: DirentTarge
 }
 
 /// Changes only the length of the entry at `offset`.
-pub fn set_rec_len(area: &mut [u8], offset: usize, rec_len: usize) {
+pub(crate) fn set_rec_len(area: &mut [u8], offset: usize, rec_len: usize) {
     with_raw(area, offset, |raw| raw.rec_len = length_field(rec_len));
 }
 
 /// Makes the entry at `offset` free: allowed for the first one of an area only.
-pub fn set_free(area: &mut [u8], offset: usize) {
+pub(crate) fn set_free(area: &mut [u8], offset: usize) {
     with_raw(area, offset, |raw| raw.inum = RawInum::default());
 }
 
 /// Points the entry at `offset` to another inode.
-pub fn set_target(area: &mut [u8], offset: usize, ino: InodeNo, formal: u64, kind: FileKind) {
+pub(crate) fn set_target(area: &mut [u8], offset: usize, ino: InodeNo, formal: u64, kind: FileKind) {
     with_raw(area, offset, |raw| {
         raw.inum = RawInum { formal: formal.into(), addr: ino.get().into() };
         raw.kind = kind.dirent_number().into();

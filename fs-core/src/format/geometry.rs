@@ -24,11 +24,11 @@ pub const RGRP_BYTES_MIN: u64 = 32 * MIB;
 pub const RGRP_BYTES_MAX: u64 = 2048 * MIB;
 
 /// Size of one join request sector, in bytes.
-pub const JOIN_REQUEST_BYTES: u64 = 4 * KIB;
+pub(crate) const JOIN_REQUEST_BYTES: u64 = 4 * KIB;
 /// Size of one slot, in bytes: a heartbeat sector and two copies of the Paxos register.
-pub const SLOT_BYTES: u64 = 20 * KIB;
+pub(crate) const SLOT_BYTES: u64 = 20 * KIB;
 /// Size of one event log ring, in bytes.
-pub const RING_BYTES: u64 = 16 * KIB;
+pub(crate) const RING_BYTES: u64 = 16 * KIB;
 
 /// The layout of the cluster area, through which nodes agree on membership. It lies between the superblock and the
 /// first resource group. Offsets are bytes from the start of the device.

@@ -29,7 +29,7 @@ pub mod flags {
     /// Written by recovery.
     pub const RECOVERY: u32 = 0x20;
     /// The bits in which the kernel records why it wrote the header. Any of them identifies kernel GFS2 as the writer.
-    pub const OF_KERNEL: u32 = 0x7fff_ff00;
+    pub(crate) const OF_KERNEL: u32 = 0x7fff_ff00;
     /// Written by a tool.
     pub const USERSPACE: u32 = 0x8000_0000;
 }
@@ -119,7 +119,7 @@ pub struct RawStamp {
 /// The node that wrote a log header, stored before the stamp. Recovery finds a failed node's journal by it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C)]
-pub struct RawWriter {
+pub(crate) struct RawWriter {
     /// The node's membership slot.
     pub slot: U32,
     /// The generation of the node's incarnation; 0 in single-node mode.
@@ -143,10 +143,10 @@ impl Writer {
 }
 
 /// Starts a [`RawStamp`].
-pub const STAMP_MAGIC: [u8; 8] = *b"lunfslog";
+pub(crate) const STAMP_MAGIC: [u8; 8] = *b"lunfslog";
 /// The descriptors of this flush do not name the covering glock (owner) of every block, so recovery must block all of
 /// the node's locks until replay.
-pub const STAMP_OWNERS_INCOMPLETE: u32 = 1;
+pub(crate) const STAMP_OWNERS_INCOMPLETE: u32 = 1;
 
 const _: () = {
     assert!(size_of::<RawLogHeader>() == 120);
@@ -370,7 +370,7 @@ pub(super) fn update_checksums(block: &mut [u8]) {
 }
 
 /// Fills `block` with a descriptor; entries follow at [`DESCRIPTOR_BYTES`].
-pub fn write_descriptor(block: &mut [u8], jid: u32, kind: DescriptorKind, length: u32, entries: u32) {
+pub(crate) fn write_descriptor(block: &mut [u8], jid: u32, kind: DescriptorKind, length: u32, entries: u32) {
     block.fill(0);
     let mut meta = RawMetaHeader::new(BlockKind::LOG_DESCRIPTOR);
     meta.jid = jid.into();

@@ -14,7 +14,7 @@ pub const SIZE_BYTES: usize = 4096;
 /// Starts a marker.
 pub const MAGIC: [u8; 8] = *b"lunfsvol";
 /// Version of the marker that this crate writes.
-pub const VERSION: u32 = 1;
+pub(crate) const VERSION: u32 = 1;
 
 /// The marker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, FromBytes, IntoBytes, Immutable, KnownLayout)]

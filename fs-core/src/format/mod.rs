@@ -33,10 +33,10 @@ pub mod system_files;
 pub mod xattr;
 
 /// Big-endian integers of the format.
-pub type U16 = zerocopy::byteorder::U16<zerocopy::byteorder::BigEndian>;
+pub(crate) type U16 = zerocopy::byteorder::U16<zerocopy::byteorder::BigEndian>;
 /// Big-endian integers of the format.
 pub type U32 = zerocopy::byteorder::U32<zerocopy::byteorder::BigEndian>;
 /// Big-endian integers of the format.
 pub type U64 = zerocopy::byteorder::U64<zerocopy::byteorder::BigEndian>;
 /// Big-endian integers of the format.
-pub type I64 = zerocopy::byteorder::I64<zerocopy::byteorder::BigEndian>;
+pub(crate) type I64 = zerocopy::byteorder::I64<zerocopy::byteorder::BigEndian>;

@@ -11,7 +11,7 @@ use super::{U32, U64};
 /// Position of the record, in bytes.
 pub const OFFSET_BYTES: u64 = 52 << 10;
 /// Space reserved for the record, in bytes. Its fields fit into one sector, so a write is atomic.
-pub const SIZE_BYTES: usize = 4096;
+pub(crate) const SIZE_BYTES: usize = 4096;
 
 /// The longest note, in bytes.
 pub const NOTE_BYTES_MAX: usize = SIZE_BYTES - NOTE_OFFSET - size_of::<RawNote>();

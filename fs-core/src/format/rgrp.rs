@@ -17,7 +17,7 @@ pub const RINDEX_ENTRY_BYTES: usize = size_of::<RawRindexEntry>();
 /// Blocks that one byte of bitmap describes.
 pub const BLOCKS_PER_BYTE: u32 = 4;
 /// Most header and bitmap blocks a resource group may have.
-pub const LENGTH_MAX: u32 = 2149;
+pub(crate) const LENGTH_MAX: u32 = 2149;
 /// The allocator must not use the group.
 pub const FLAG_NOALLOC: u32 = 8;
 /// Nothing was freed since the group was last trimmed.
@@ -152,7 +152,7 @@ impl RgrpLocation {
 
     /// Marks the first `count` blocks of the group as used in `header`, the header block of an empty group. Their bits
     /// must lie in that block.
-    pub fn mark_used(&self, count: u32, block_size: BlockSize, header: &mut [u8]) {
+    pub(crate) fn mark_used(&self, count: u32, block_size: BlockSize, header: &mut [u8]) {
         for position in (0..count).map(|index| self.bit_position(index, block_size)) {
             if let Some(byte) = header.get_mut(position.byte) {
                 *byte |= (BlockState::Used as u8) << position.shift;
@@ -190,7 +190,7 @@ pub struct BitPosition {
 
 /// Header and bitmap blocks that a group of `data` blocks needs.
 #[must_use]
-pub fn length_for(data: u32, block_size: BlockSize) -> u32 {
+pub(crate) fn length_for(data: u32, block_size: BlockSize) -> u32 {
     let beyond = ((data / BLOCKS_PER_BYTE) as usize).saturating_sub(block_size.bitmap_bytes_first());
     u32::try_from(beyond.div_ceil(block_size.bitmap_bytes_next())).unwrap_or(u32::MAX).saturating_add(1)
 }

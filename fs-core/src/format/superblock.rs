@@ -22,7 +22,7 @@ const IN_USE_OFFSET: u32 = 97;
 /// `multihost_format` of every volume.
 pub const MULTIHOST_FORMAT: u32 = 1900;
 /// Size of the name fields, in bytes, including a terminating zero.
-pub const NAME_BYTES: usize = 64;
+pub(crate) const NAME_BYTES: usize = 64;
 /// The lock protocol of lunfs volumes. The kernel refuses it, which prevents a mount that bypasses the lunfs cluster.
 pub const LOCK_PROTOCOL: &str = "lock_lunfs";
 
@@ -126,7 +126,7 @@ impl Superblock {
 
     /// Whether `other` describes the same volume, with the same lock protocol.
     #[must_use]
-    pub fn is_same_volume(&self, other: &Self) -> bool {
+    pub(crate) fn is_same_volume(&self, other: &Self) -> bool {
         let identity = |it: &Self| (it.uuid, it.block_size, it.master, it.root);
         identity(self) == identity(other) && self.lock_proto == other.lock_proto
     }
@@ -173,14 +173,14 @@ pub fn set_in_use(block: &mut [u8], is_in_use: bool) {
 }
 
 /// Sets the lock table of the superblock at the start of `block`. Truncates a `text` that is too long.
-pub fn set_lock_table(block: &mut [u8], text: &str) {
+pub(crate) fn set_lock_table(block: &mut [u8], text: &str) {
     if let Ok((raw, _)) = RawSuperblock::mut_from_prefix(block) {
         raw.lock_table = name_field(text);
     }
 }
 
 /// Sets the lock protocol of the superblock at the start of `block`. Truncates a `text` that is too long.
-pub fn set_lock_protocol(block: &mut [u8], text: &str) {
+pub(crate) fn set_lock_protocol(block: &mut [u8], text: &str) {
     if let Ok((raw, _)) = RawSuperblock::mut_from_prefix(block) {
         raw.lock_proto = name_field(text);
     }

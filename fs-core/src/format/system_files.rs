@@ -60,7 +60,7 @@ pub const QUOTA_CHANGE_BYTES_MAX: u64 = 64 << 20;
 
 impl RawQuotaChange {
     /// Bit of `flags`: a user.
-    pub const USER: u32 = 1;
+    pub(crate) const USER: u32 = 1;
 }
 
 const _: () = {

@@ -18,7 +18,7 @@ use crate::types::BlockAddr;
 /// Size of [`RawXattrHeader`], in bytes: the name starts there.
 pub const HEADER_BYTES: usize = size_of::<RawXattrHeader>();
 /// Longest name without its prefix, in bytes.
-pub const NAME_BYTES_MAX: usize = 255;
+pub(crate) const NAME_BYTES_MAX: usize = 255;
 /// Longest value, in bytes.
 pub const VALUE_BYTES_MAX: usize = 65536;
 /// The first filesystem format that has the namespace `trusted`.
@@ -26,7 +26,7 @@ pub const FORMAT_WITH_TRUSTED: u32 = 1802;
 /// `kind` of a record that holds nothing.
 pub const KIND_FREE: u8 = 0;
 /// `flags` of the last record of a block.
-pub const FLAG_LAST: u8 = 1;
+pub(crate) const FLAG_LAST: u8 = 1;
 
 /// Header of a record.
 #[derive(Debug, Clone, Copy, FromBytes, IntoBytes, Immutable, KnownLayout)]
@@ -65,7 +65,7 @@ pub enum Namespace {
 
 impl Namespace {
     /// All of them.
-    pub const ALL: [Self; 4] = [Self::User, Self::System, Self::Security, Self::Trusted];
+    pub(crate) const ALL: [Self; 4] = [Self::User, Self::System, Self::Security, Self::Trusted];
 
     /// `kind` of its records.
     #[must_use]
@@ -80,7 +80,7 @@ impl Namespace {
 
     /// The prefix of names in system calls. It is not stored on disk.
     #[must_use]
-    pub const fn prefix(self) -> &'static [u8] {
+    pub(crate) const fn prefix(self) -> &'static [u8] {
         match self {
             Self::User => b"user.",
             Self::System => b"system.",
@@ -97,7 +97,7 @@ impl Namespace {
 
     /// Splits a name into its namespace and the rest; `None` for a prefix that the format does not know.
     #[must_use]
-    pub fn split(name: &[u8]) -> Option<(Self, &[u8])> {
+    pub(crate) fn split(name: &[u8]) -> Option<(Self, &[u8])> {
         Self::ALL.into_iter().find_map(|namespace| Some((namespace, name.strip_prefix(namespace.prefix())?)))
     }
 }
@@ -130,7 +130,7 @@ impl XattrRecord {
 
     /// The value, if it is in the record.
     #[must_use]
-    pub fn value<'a>(&self, block: &'a [u8]) -> Option<&'a [u8]> {
+    pub(crate) fn value<'a>(&self, block: &'a [u8]) -> Option<&'a [u8]> {
         if self.pointers.is_empty() { block.get(self.value.clone()) } else { None }
     }
 
@@ -143,13 +143,13 @@ impl XattrRecord {
 
     /// Bytes available for another record: all of a free record, otherwise those after the value or the pointers.
     #[must_use]
-    pub fn free_bytes(&self) -> usize {
+    pub(crate) fn free_bytes(&self) -> usize {
         if self.namespace.is_none() { self.len } else { self.len.saturating_sub(self.used()) }
     }
 
     /// Bytes up to the end of the value or the pointers, and on to the next multiple of 8.
     #[must_use]
-    pub fn used(&self) -> usize {
+    pub(crate) fn used(&self) -> usize {
         self.name.end.max(self.value.end).max(self.pointers.end).saturating_sub(self.offset).next_multiple_of(8)
     }
 
@@ -312,7 +312,7 @@ pub fn write_record(block: &mut [u8], offset: usize, len: usize, new: &NewRecord
 }
 
 /// Makes the `len` bytes at `offset` a free record.
-pub fn write_free(block: &mut [u8], offset: usize, len: usize) {
+pub(crate) fn write_free(block: &mut [u8], offset: usize, len: usize) {
     let rec_len = U32::new(u32::try_from(len).unwrap_or(u32::MAX));
     let flags = if offset + len == block.len() { FLAG_LAST } else { 0 };
     let data_len = U32::ZERO;
@@ -325,7 +325,7 @@ pub fn write_free(block: &mut [u8], offset: usize, len: usize) {
 }
 
 /// Changes the length of the record at `offset`.
-pub fn set_len(block: &mut [u8], offset: usize, len: usize) {
+pub(crate) fn set_len(block: &mut [u8], offset: usize, len: usize) {
     let last = offset + len == block.len();
     let Some((raw, _)) = block.get_mut(offset..).and_then(|rest| RawXattrHeader::mut_from_prefix(rest).ok()) else {
         return;

@@ -15,7 +15,7 @@ impl Fs {
     ///
     /// # Errors
     /// As [`ops::lookup::resolve`].
-    pub fn resolve<'a>(&'a self, dir: InodeNo, names: &'a [&'a [u8]]) -> OpFuture<'a, Vec<Option<InodeNo>>> {
+    pub(crate) fn resolve<'a>(&'a self, dir: InodeNo, names: &'a [&'a [u8]]) -> OpFuture<'a, Vec<Option<InodeNo>>> {
         boxed(move || async move { self.checked(ops::lookup::resolve(&self.volume, dir, names).await).await })
     }
 

@@ -62,7 +62,7 @@ use crate::types::fast::{HashMap, make_room, shrink};
 use crate::watch::Watches;
 pub(crate) use deferred::PendingTimestamp;
 use hold::HoldPolicy;
-pub use peer_access::PageFreezeGuard;
+pub(crate) use peer_access::PageFreezeGuard;
 use queue::GlockState;
 use routes::Routes;
 use service::{DemoteQueue, Grant, Kind, LockService, Mode, Name};
@@ -170,14 +170,14 @@ impl Glocks {
 
     /// Whether peers may have the volume mounted.
     #[must_use]
-    pub const fn is_shared(&self) -> bool {
+    pub(crate) const fn is_shared(&self) -> bool {
         self.is_shared
     }
 
     /// The sequence number of the current grant of `name`, which the caller holds. No peer can have changed the
     /// protected data since that grant.
     #[must_use]
-    pub fn grant_seq(&self, name: Name) -> GrantSeq {
+    pub(crate) fn grant_seq(&self, name: Name) -> GrantSeq {
         if !self.is_shared {
             return GrantSeq::START;
         }
@@ -188,14 +188,14 @@ impl Glocks {
     /// Whether the node has held `name` without interruption since [`Glocks::grant_seq`] returned `grant_seq`, so that
     /// no peer can have changed the protected data.
     #[must_use]
-    pub fn has_held_since(&self, name: Name, grant_seq: GrantSeq) -> bool {
+    pub(crate) fn has_held_since(&self, name: Name, grant_seq: GrantSeq) -> bool {
         let is_same_grant = |state: &GlockState| state.granted.covers(Mode::Shared) && state.grant_seq == grant_seq;
         !self.is_shared || self.table.lock().glocks.get(&name).is_some_and(|glock| is_same_grant(&glock.state.lock()))
     }
 
     /// Whether the node's grant of `name` covers `mode`, with or without a local holder.
     #[must_use]
-    pub fn has(&self, name: Name, mode: Mode) -> bool {
+    pub(crate) fn has(&self, name: Name, mode: Mode) -> bool {
         self.table.lock().glocks.get(&name).is_some_and(|glock| glock.state.lock().granted.covers(mode))
     }
 
@@ -214,7 +214,7 @@ impl Glocks {
     ///
     /// # Errors
     /// Those of the lock service.
-    pub async fn try_lock(&self, name: Name, mode: Mode) -> Result<Option<GlockGuard<'_>>, FsError> {
+    pub(crate) async fn try_lock(&self, name: Name, mode: Mode) -> Result<Option<GlockGuard<'_>>, FsError> {
         if served::changes_inode(name, mode) {
             return Box::pin(self.lock_for_peer(name, false)).await;
         }
@@ -225,7 +225,7 @@ impl Glocks {
     ///
     /// # Errors
     /// Those of the lock service.
-    pub async fn lock_at_once(&self, name: Name, mode: Mode) -> Result<Option<GlockGuard<'_>>, FsError> {
+    pub(crate) async fn lock_at_once(&self, name: Name, mode: Mode) -> Result<Option<GlockGuard<'_>>, FsError> {
         self.try_lock_as(name, mode, mode, false).await
     }
 
@@ -233,7 +233,7 @@ impl Glocks {
     ///
     /// # Errors
     /// Those of the lock service.
-    pub async fn lock_for_node_at_once(&self, name: Name) -> Result<Option<GlockGuard<'_>>, FsError> {
+    pub(crate) async fn lock_for_node_at_once(&self, name: Name) -> Result<Option<GlockGuard<'_>>, FsError> {
         self.try_lock_as(name, Mode::Shared, Mode::Exclusive, false).await
     }
 
@@ -269,7 +269,7 @@ impl Glocks {
     ///
     /// # Errors
     /// Those of the lock service.
-    pub async fn lock_for_node(&self, name: Name) -> Result<GlockGuard<'_>, FsError> {
+    pub(crate) async fn lock_for_node(&self, name: Name) -> Result<GlockGuard<'_>, FsError> {
         self.lock_as(name, Mode::Shared, Mode::Exclusive).await
     }
 
@@ -281,7 +281,7 @@ impl Glocks {
     /// Whether `name` is the glock of an inode that this node has created, and that no peer has locked or glimpsed
     /// since.
     #[must_use]
-    pub fn is_new(&self, name: Name) -> bool {
+    pub(crate) fn is_new(&self, name: Name) -> bool {
         self.table.lock().glocks.get(&name).is_some_and(|glock| glock.state.lock().is_new)
     }
 
@@ -289,7 +289,7 @@ impl Glocks {
     ///
     /// # Errors
     /// `Interrupted`.
-    pub async fn lock_if_granted(&self, name: Name, mode: Mode) -> Result<Option<GlockGuard<'_>>, FsError> {
+    pub(crate) async fn lock_if_granted(&self, name: Name, mode: Mode) -> Result<Option<GlockGuard<'_>>, FsError> {
         if !self.has(name, mode) {
             return Ok(None);
         }
@@ -308,7 +308,7 @@ impl Glocks {
     ///
     /// # Errors
     /// Those of the lock service.
-    pub async fn until_free(&self, name: Name) -> Result<(), FsError> {
+    pub(crate) async fn until_free(&self, name: Name) -> Result<(), FsError> {
         match name.kind {
             Kind::Inode => self.lock(name, Mode::Exclusive).await.map(drop),
             Kind::Quota => self.lock(name, Mode::Shared).await.map(drop),
@@ -453,7 +453,7 @@ impl Glocks {
 
     /// Demotes all glocks to unlocked, except those of directories that still have delegations. The caller has ended
     /// all operations and written back all changes.
-    pub fn demote_all(&self) {
+    pub(crate) fn demote_all(&self) {
         let mut glocks: Vec<_> = self.table.lock().glocks.drain().map(|(_, glock)| glock).collect();
         glocks.sort_unstable_by_key(|glock| glock.name);
         for glock in glocks {
@@ -486,7 +486,7 @@ impl Glocks {
 
     /// Waits until the backlog of messages to peers is short. Many unrequested demotions at once would delay those that
     /// peers are waiting for.
-    pub async fn wait_for_send_backlog(&self) {
+    pub(crate) async fn wait_for_send_backlog(&self) {
         self.service.wait_for_send_backlog().await;
     }
 
@@ -622,7 +622,7 @@ impl GlockGuard<'_> {
 
     /// The mode that the cluster has granted to the node.
     #[must_use]
-    pub fn granted(&self) -> Mode {
+    pub(crate) fn granted(&self) -> Mode {
         self.glock.state.lock().granted
     }
 
@@ -633,7 +633,7 @@ impl GlockGuard<'_> {
     }
 
     /// Records that the glock protects an inode that this node has just created. See [`Glocks::is_new`].
-    pub fn mark_new_inode(&self) {
+    pub(crate) fn mark_new_inode(&self) {
         self.glock.state.lock().is_new = !served::is_serving();
     }
 

@@ -13,7 +13,7 @@ use crate::glock::interrupt;
 impl Glocks {
     /// This node and its current peers. `None` in single-node mode.
     #[must_use]
-    pub fn journal_writers(&self) -> Option<JournalWriters> {
+    pub(crate) fn journal_writers(&self) -> Option<JournalWriters> {
         self.service.journal_writers()
     }
 
@@ -32,7 +32,7 @@ impl Glocks {
     ///
     /// # Errors
     /// `Interrupted`.
-    pub async fn lock_for_glimpse(&self, name: Name) -> Result<Option<GlockGuard<'_>>, FsError> {
+    pub(crate) async fn lock_for_glimpse(&self, name: Name) -> Result<Option<GlockGuard<'_>>, FsError> {
         let glock = self.get_glock(name);
         let now = self.contention().now();
         let expects_change = self.hold_policy.expects_change(name, now);
@@ -99,7 +99,7 @@ impl Glocks {
     }
 
     /// See [`LockService::holder_names`](super::LockService::holder_names).
-    pub async fn holder_names(&self, name: Name) -> Vec<String> {
+    pub(crate) async fn holder_names(&self, name: Name) -> Vec<String> {
         self.service.holder_names(name).await
     }
 
@@ -124,7 +124,7 @@ impl Glocks {
 
     /// See [`LockService::is_lease_valid`](super::LockService::is_lease_valid).
     #[must_use]
-    pub fn is_lease_valid(&self) -> bool {
+    pub(crate) fn is_lease_valid(&self) -> bool {
         self.service.is_lease_valid()
     }
 
@@ -142,7 +142,7 @@ impl Glocks {
     ///
     /// # Errors
     /// `Withdrawn` if this node is no longer a member; `Interrupted`.
-    pub async fn wait_for_lease(&self) -> Result<(), FsError> {
+    pub(crate) async fn wait_for_lease(&self) -> Result<(), FsError> {
         if self.is_lease_valid() {
             return Ok(());
         }
@@ -151,36 +151,36 @@ impl Glocks {
     }
 
     /// See [`KernelCaches::cache_pages`].
-    pub fn cache_pages(&self, name: Name, range_bytes: Range<u64>) {
+    pub(crate) fn cache_pages(&self, name: Name, range_bytes: Range<u64>) {
         invariant!(self.has(name, Mode::Shared), "the kernel gets pages without glock {name}");
         self.service.kernel_caches().cache_pages(name, range_bytes);
     }
 
     /// See [`KernelCaches::begin_invalidation`].
     #[must_use]
-    pub fn begin_invalidation(&self, name: Name, keep: Mode) -> Box<dyn CacheInvalidation + '_> {
+    pub(crate) fn begin_invalidation(&self, name: Name, keep: Mode) -> Box<dyn CacheInvalidation + '_> {
         self.service.kernel_caches().begin_invalidation(name, keep)
     }
 
     /// Blocks stores to mappings until the guard is dropped. See [`KernelCaches::freeze`].
-    pub async fn freeze(&self) -> PageFreezeGuard<'_> {
+    pub(crate) async fn freeze(&self) -> PageFreezeGuard<'_> {
         let guard = PageFreezeGuard(self.service.kernel_caches());
         self.service.kernel_caches().freeze().await;
         guard
     }
 
     /// Ends a freeze that [`PageFreezeGuard::keep`] has prolonged.
-    pub fn thaw(&self) {
+    pub(crate) fn thaw(&self) {
         self.service.kernel_caches().thaw();
     }
 }
 
 /// Stores to mappings block while this exists.
-pub struct PageFreezeGuard<'a>(&'a dyn KernelCaches);
+pub(crate) struct PageFreezeGuard<'a>(&'a dyn KernelCaches);
 
 impl PageFreezeGuard<'_> {
     /// Keeps them blocked until [`Glocks::thaw`].
-    pub fn keep(self) {
+    pub(crate) fn keep(self) {
         std::mem::forget(self);
     }
 }

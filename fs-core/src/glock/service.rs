@@ -295,7 +295,7 @@ impl DemoteQueue {
     ///
     /// # Errors
     /// `Withdrawn`: a withdrawn node keeps its glocks.
-    pub async fn demote_and_wait(&self, name: Name) -> Result<(), FsError> {
+    pub(crate) async fn demote_and_wait(&self, name: Name) -> Result<(), FsError> {
         let (sender, done) = oneshot::channel();
         self.enqueue(name, Mode::Unlocked, Some(sender));
         done.await.map_err(|_| FsError::Withdrawn)
@@ -314,7 +314,7 @@ impl DemoteQueue {
 
     /// Requests a prefetch of the glocks of the free blocks after `ino`, a new inode. Further creates will probably use
     /// those blocks.
-    pub fn request_create_prefetch(&self, ino: InodeNo) {
+    pub(crate) fn request_create_prefetch(&self, ino: InodeNo) {
         *self.prefetch_after.lock() = Some(ino);
         *self.last_prefetch_after.lock() = Some(ino);
         self.prefetch_ready.notify_one();
@@ -337,7 +337,7 @@ impl DemoteQueue {
     }
 
     /// Waits for the next [`DemoteQueue::request_create_prefetch`], and returns its inode number.
-    pub async fn next_create_prefetch(&self) -> InodeNo {
+    pub(crate) async fn next_create_prefetch(&self) -> InodeNo {
         loop {
             let prefetch_after = self.prefetch_after.lock().take();
             if let Some(prefetch_after) = prefetch_after {
@@ -363,7 +363,7 @@ impl DemoteQueue {
     }
 
     /// Waits for the next glimpse.
-    pub async fn next_glimpse(&self) -> GlimpseRequest {
+    pub(crate) async fn next_glimpse(&self) -> GlimpseRequest {
         loop {
             let next = self.glimpses.lock().pop_front();
             if let Some(next) = next {

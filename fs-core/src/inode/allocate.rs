@@ -9,7 +9,7 @@ use crate::stage::Stage;
 use crate::types::BlockAddr;
 
 /// Blocks that one transaction allocates at most.
-pub const ALLOCATE_BLOCKS_MAX: u64 = 1024;
+pub(crate) const ALLOCATE_BLOCKS_MAX: u64 = 1024;
 /// The most pointer arrays that one step examines before other users of the inode can run.
 const ARRAYS_MAX: usize = 1024;
 
@@ -18,7 +18,12 @@ const ARRAYS_MAX: usize = 1024;
 ///
 /// # Errors
 /// Errors from reading the tree.
-pub async fn first_missing(blocks: &impl Blocks, dinode: &Dinode, mut at: u64, end: u64) -> Result<u64, FsError> {
+pub(crate) async fn first_missing(
+    blocks: &impl Blocks,
+    dinode: &Dinode,
+    mut at: u64,
+    end: u64,
+) -> Result<u64, FsError> {
     for _ in 0..ARRAYS_MAX {
         if at >= end {
             break;
@@ -57,7 +62,7 @@ pub(crate) async fn zero(
 
 /// The most blocks that one call of `zero` may cover.
 #[must_use]
-pub const fn blocks_max(dinode: &Dinode) -> u64 {
+pub(crate) const fn blocks_max(dinode: &Dinode) -> u64 {
     // Each block of journaled data is in the log.
     if dinode.is_journaled() { content::WRITE_BLOCKS_MAX } else { ALLOCATE_BLOCKS_MAX }
 }

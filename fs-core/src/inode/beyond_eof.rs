@@ -25,7 +25,7 @@ const BLOCKS_MAX: u64 = 256;
 ///
 /// # Errors
 /// `DinodeBlocks` for a tree that contains a pointer array twice; read and journal errors.
-pub async fn clear(volume: &Volume, dinode: &Dinode, upto: u64) -> Result<(), FsError> {
+pub(crate) async fn clear(volume: &Volume, dinode: &Dinode, upto: u64) -> Result<(), FsError> {
     if dinode.is_stuffed() || upto <= dinode.size {
         return Ok(());
     }

@@ -20,7 +20,7 @@ use crate::types::{BlockAddr, InodeNo};
 use crate::volume::Volume;
 
 /// Blocks that one transaction writes at most.
-pub const WRITE_BLOCKS_MAX: u64 = 256;
+pub(crate) const WRITE_BLOCKS_MAX: u64 = 256;
 /// The largest gap between two extents that one read request covers.
 const GAP_BLOCKS_MAX: u64 = 2;
 
@@ -35,7 +35,7 @@ struct FileView<'a> {
 ///
 /// # Errors
 /// Read errors.
-pub async fn read(volume: &Volume, dinode: &Dinode, offset: u64, len: u32) -> Result<ReadData, FsError> {
+pub(crate) async fn read(volume: &Volume, dinode: &Dinode, offset: u64, len: u32) -> Result<ReadData, FsError> {
     let blocks = volume.blocks(dinode.ino);
     read_from(volume, blocks, Some(blocks), dinode, (offset, len)).await
 }
@@ -153,7 +153,7 @@ async fn read_except(
 ///
 /// # Errors
 /// `NoSpace`, `TooLarge`; read errors.
-pub async fn write(stage: &mut Stage<'_>, dinode: &mut Dinode, offset: u64, data: &[u8]) -> Result<(), FsError> {
+pub(crate) async fn write(stage: &mut Stage<'_>, dinode: &mut Dinode, offset: u64, data: &[u8]) -> Result<(), FsError> {
     let end = offset.checked_add(data.len() as u64).filter(|end| *end <= i64::MAX.unsigned_abs());
     let end = end.ok_or(FsError::TooLarge)?;
     if dinode.is_stuffed() && end <= stage.block_size().stuffed_bytes_max() as u64 {
@@ -259,7 +259,7 @@ fn part_of(data: &[u8], from: u64, len: u64) -> &[u8] {
 ///
 /// # Errors
 /// Read errors.
-pub async fn clear_tail(stage: &mut Stage<'_>, dinode: &Dinode, size: u64) -> Result<(), FsError> {
+pub(crate) async fn clear_tail(stage: &mut Stage<'_>, dinode: &Dinode, size: u64) -> Result<(), FsError> {
     let block_bytes = stage.block_size().bytes_u64();
     if !dinode.is_stuffed() && size.is_multiple_of(block_bytes) {
         return Ok(());
@@ -273,7 +273,7 @@ pub async fn clear_tail(stage: &mut Stage<'_>, dinode: &Dinode, size: u64) -> Re
 ///
 /// # Errors
 /// Read errors.
-pub async fn zero_in_block(
+pub(crate) async fn zero_in_block(
     stage: &mut Stage<'_>,
     dinode: &Dinode,
     from: u64,
@@ -314,7 +314,7 @@ pub async fn zero_in_block(
 ///
 /// # Errors
 /// Read errors; `Invalid` for a larger file.
-pub async fn read_whole(blocks: &impl Blocks, dinode: &Dinode, limit: u64) -> Result<Vec<u8>, FsError> {
+pub(crate) async fn read_whole(blocks: &impl Blocks, dinode: &Dinode, limit: u64) -> Result<Vec<u8>, FsError> {
     if dinode.size > limit {
         return Err(FsError::Invalid("system file too large"));
     }
@@ -341,7 +341,7 @@ pub async fn read_whole(blocks: &impl Blocks, dinode: &Dinode, limit: u64) -> Re
 ///
 /// # Errors
 /// Read errors.
-pub async fn seek(volume: &Volume, dinode: &Dinode, offset: u64, hole: bool) -> Result<Option<u64>, FsError> {
+pub(crate) async fn seek(volume: &Volume, dinode: &Dinode, offset: u64, hole: bool) -> Result<Option<u64>, FsError> {
     if offset >= dinode.size {
         return Ok(None);
     }

@@ -25,7 +25,7 @@ const LEAF_BLOCKS_MAX: usize = 64;
 /// The most orphans whose iopen glocks are requested together.
 const BULK_MAX: usize = 128;
 /// How long the kernels of peers may take to evict an unused inode, so that the peers demote its iopen glock.
-pub const FORGET_MAX: Duration = Duration::from_millis(50);
+pub(crate) const FORGET_MAX: Duration = Duration::from_millis(50);
 
 impl Volume {
     /// Frees the queued orphans. Returns true if there was one that no peer uses, or if another task was freeing some.
@@ -33,7 +33,7 @@ impl Volume {
     ///
     /// # Errors
     /// `Interrupted`, in which case the rest is freed later; device errors, `Corrupt`, `Withdrawn`.
-    pub async fn delete_orphans(&self) -> Result<bool, FsError> {
+    pub(crate) async fn delete_orphans(&self) -> Result<bool, FsError> {
         self.delete_orphans_within(FORGET_MAX).await
     }
 
@@ -143,7 +143,7 @@ impl Volume {
     ///
     /// # Errors
     /// Device errors, `Withdrawn`.
-    pub async fn reclaim(&self) -> Result<bool, FsError> {
+    pub(crate) async fn reclaim(&self) -> Result<bool, FsError> {
         let found = self.delete_orphans().await?;
         Ok(self.commit_frees().await? || found)
     }
@@ -211,7 +211,7 @@ async fn free_in_bulk(volume: &Volume, count: usize) -> usize {
 ///
 /// # Errors
 /// `Interrupted`; `Corrupt`; device errors.
-pub async fn delete(volume: &Volume, ino: InodeNo, was_used: bool, timeout: Duration) -> Result<bool, FsError> {
+pub(crate) async fn delete(volume: &Volume, ino: InodeNo, was_used: bool, timeout: Duration) -> Result<bool, FsError> {
     if volume.glocks.is_shared() && !is_unreferenced_orphan(volume, ino).await? {
         return Ok(true);
     }

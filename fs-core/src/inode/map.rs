@@ -3,9 +3,11 @@
 use std::sync::Arc;
 
 use super::placement;
+pub(crate) use super::tree::Extent;
+pub use super::tree::capacity_blocks;
 use super::tree::push;
-pub use super::tree::{Extent, capacity_blocks, extent_at, extents, missing_blocks};
 pub(crate) use super::tree::{PointerArray, child, digit, root, span};
+pub(crate) use super::tree::{extent_at, extents, missing_blocks};
 use crate::alloc::reservation::{AllocRequest, BlockReservation, Purpose};
 use crate::disk::blocks::{BlockImage, Blocks, Edit};
 use crate::error::{CorruptKind, FsError};
@@ -19,7 +21,7 @@ use crate::types::{BlockAddr, FileKind};
 ///
 /// # Errors
 /// `DinodeBlocks` if the count overflows.
-pub fn more_blocks(dinode: &mut Dinode, count: u64) -> Result<(), FsError> {
+pub(crate) fn more_blocks(dinode: &mut Dinode, count: u64) -> Result<(), FsError> {
     let overflow = CorruptKind::DinodeBlocks { blocks: dinode.blocks }.at(dinode.ino.addr());
     dinode.blocks = dinode.blocks.checked_add(count).ok_or(overflow)?;
     Ok(())
@@ -29,7 +31,7 @@ pub fn more_blocks(dinode: &mut Dinode, count: u64) -> Result<(), FsError> {
 ///
 /// # Errors
 /// `NoSpace`; read errors.
-pub async fn unstuff(stage: &mut Stage<'_>, dinode: &mut Dinode) -> Result<(), FsError> {
+pub(crate) async fn unstuff(stage: &mut Stage<'_>, dinode: &mut Dinode) -> Result<(), FsError> {
     let block_size = stage.block_size();
     let size = usize::try_from(dinode.size).unwrap_or(usize::MAX).min(block_size.stuffed_bytes_max());
     if size > 0 {
@@ -91,7 +93,12 @@ async fn grow(stage: &mut Stage<'_>, dinode: &mut Dinode, last: u64) -> Result<(
 ///
 /// # Errors
 /// `NoSpace`, `TooLarge`; errors from reading the tree.
-pub async fn make_arrays(stage: &mut Stage<'_>, dinode: &mut Dinode, first: u64, count: u64) -> Result<(), FsError> {
+pub(crate) async fn make_arrays(
+    stage: &mut Stage<'_>,
+    dinode: &mut Dinode,
+    first: u64,
+    count: u64,
+) -> Result<(), FsError> {
     let last = first.saturating_add(count).saturating_sub(1);
     grow(stage, dinode, last).await?;
     let mut block = first;
@@ -108,7 +115,7 @@ pub async fn make_arrays(stage: &mut Stage<'_>, dinode: &mut Dinode, first: u64,
 ///
 /// # Errors
 /// `NoSpace`, `TooLarge`; errors from reading the tree.
-pub async fn map_for_write(
+pub(crate) async fn map_for_write(
     stage: &mut Stage<'_>,
     dinode: &mut Dinode,
     first: u64,

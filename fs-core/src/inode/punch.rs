@@ -22,7 +22,7 @@ const ARRAYS_MAX: usize = 4096;
 ///
 /// # Errors
 /// `Corrupt`; read errors.
-pub async fn punch_step(
+pub(crate) async fn punch_step(
     stage: &mut Stage<'_>,
     dinode: &mut Dinode,
     from: u64,

@@ -87,7 +87,7 @@ struct RefEntry {
 
 impl Refs {
     /// Takes a reference to `ino`.
-    pub fn take(&self, ino: InodeNo) {
+    pub(crate) fn take(&self, ino: InodeNo) {
         let mut inner = self.inner.lock();
         make_room(&mut inner.held).entry(ino).or_default().count += 1;
         self.check_count(&mut inner);
@@ -122,7 +122,7 @@ impl Refs {
     }
 
     /// Takes a reference to `ino`, which the guard drops.
-    pub fn hold(&self, ino: InodeNo) -> RefGuard<'_> {
+    pub(crate) fn hold(&self, ino: InodeNo) -> RefGuard<'_> {
         self.take(ino);
         RefGuard { refs: self, ino }
     }
@@ -133,12 +133,12 @@ impl Refs {
     }
 
     /// Wraps an existing reference in a guard that drops it.
-    pub const fn adopt(&self, ino: InodeNo) -> RefGuard<'_> {
+    pub(crate) const fn adopt(&self, ino: InodeNo) -> RefGuard<'_> {
         RefGuard { refs: self, ino }
     }
 
     /// Drops `count` references.
-    pub fn put(&self, ino: InodeNo, count: u64) {
+    pub(crate) fn put(&self, ino: InodeNo, count: u64) {
         let mut inner = self.inner.lock();
         let Some(held) = inner.held.get_mut(&ino) else { return };
         held.count = held.count.saturating_sub(count);
@@ -164,7 +164,7 @@ impl Refs {
 
     /// Records that the inode has lost its last link, and queues it for freeing if it has no reference. Returns whether
     /// it has one.
-    pub fn unlinked(&self, ino: InodeNo) -> bool {
+    pub(crate) fn unlinked(&self, ino: InodeNo) -> bool {
         let mut inner = self.inner.lock();
         if let Some(held) = inner.held.get_mut(&ino) {
             held.unlinked = true;
@@ -192,7 +192,7 @@ impl Refs {
 
     /// Marks `ino` as possibly unlinked, so that its link count is checked after its last reference is dropped. Returns
     /// whether it has a reference.
-    pub fn watch(&self, ino: InodeNo) -> bool {
+    pub(crate) fn watch(&self, ino: InodeNo) -> bool {
         self.change(ino, |held| held.unlinked = true)
     }
 
@@ -201,7 +201,7 @@ impl Refs {
     /// The node calls this before it demotes the inode glock to unlocked, because a peer may then remove the last link.
     /// `next_iopen_to_demote` returns the inode once its last reference is dropped, unless it is then queued as an
     /// orphan.
-    pub fn mark_iopen(&self, ino: InodeNo) -> bool {
+    pub(crate) fn mark_iopen(&self, ino: InodeNo) -> bool {
         self.change(ino, |held| held.needs_iopen = true)
     }
 
@@ -293,7 +293,7 @@ impl Refs {
     }
 
     /// Whether `ino` has a reference.
-    pub fn is_referenced(&self, ino: InodeNo) -> bool {
+    pub(crate) fn is_referenced(&self, ino: InodeNo) -> bool {
         self.inner.lock().held.contains_key(&ino)
     }
 
@@ -302,7 +302,7 @@ impl Refs {
     }
 
     /// Waits for an inode that has lost its last reference and whose iopen glock must be demoted.
-    pub async fn next_iopen_to_demote(&self) -> InodeNo {
+    pub(crate) async fn next_iopen_to_demote(&self) -> InodeNo {
         loop {
             let next = self.inner.lock().iopen_to_demote.pop_front();
             if let Some(next) = next {
@@ -313,7 +313,7 @@ impl Refs {
     }
 
     /// Whether unlinked inodes remain that this node or a peer uses, or that were abandoned.
-    pub fn has_unlinked(&self) -> bool {
+    pub(crate) fn has_unlinked(&self) -> bool {
         let inner = self.inner.lock();
         inner.has_abandoned || !inner.in_use_by_peers.is_empty() || inner.held.values().any(|held| held.unlinked)
     }
@@ -345,17 +345,17 @@ impl Refs {
     }
 
     /// How many inodes wait to be freed.
-    pub fn orphans(&self) -> usize {
+    pub(crate) fn orphans(&self) -> usize {
         self.inner.lock().orphans.len()
     }
 
     /// Records that a peer still uses the orphan `ino`.
-    pub fn used_elsewhere(&self, ino: InodeNo) {
+    pub(crate) fn used_elsewhere(&self, ino: InodeNo) {
         self.inner.lock().in_use_by_peers.insert(ino);
     }
 
     /// Queues the orphans that peers used for another attempt.
-    pub fn requeue_used_elsewhere(&self) {
+    pub(crate) fn requeue_used_elsewhere(&self) {
         let mut inner = self.inner.lock();
         let inodes = std::mem::take(&mut inner.in_use_by_peers);
         if !inodes.is_empty() {
@@ -386,13 +386,13 @@ impl Refs {
     }
 
     /// Whether a peer used this orphan at the previous attempt. Clears that record.
-    pub fn was_used_elsewhere(&self, ino: InodeNo) -> bool {
+    pub(crate) fn was_used_elsewhere(&self, ino: InodeNo) -> bool {
         self.inner.lock().requeued.remove(&ino)
     }
 
     /// Dequeues an orphan that has no reference. An orphan that a scan found on the disk may still have one: it is
     /// queued again when its last reference is dropped.
-    pub fn next_orphan(&self) -> Option<InodeNo> {
+    pub(crate) fn next_orphan(&self) -> Option<InodeNo> {
         let mut inner = self.inner.lock();
         loop {
             let ino = inner.orphans.pop_front()?;
@@ -423,7 +423,7 @@ impl Refs {
     }
 
     /// Drops all references at unmount, and queues the unlinked inodes for freeing.
-    pub fn drop_all(&self) {
+    pub(crate) fn drop_all(&self) {
         let mut inner = self.inner.lock();
         if inner.are_kept {
             return;
@@ -440,14 +440,14 @@ impl Refs {
 /// A reference to an inode that an operation holds until it drops the guard.
 #[derive(Debug)]
 #[must_use]
-pub struct RefGuard<'a> {
+pub(crate) struct RefGuard<'a> {
     refs: &'a Refs,
     ino: InodeNo,
 }
 
 impl RefGuard<'_> {
     /// Leaves the reference to the host, which drops it later.
-    pub fn keep(self) {
+    pub(crate) fn keep(self) {
         std::mem::forget(self);
     }
 }

@@ -14,7 +14,7 @@ use crate::types::BlockAddr;
 
 /// Consecutive logical blocks that are contiguous on the device, or a hole.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Extent {
+pub(crate) struct Extent {
     /// First logical block.
     pub first: u64,
     /// Number of blocks.
@@ -28,7 +28,7 @@ pub struct Extent {
 impl Extent {
     /// The block after the extent, which is the best goal for the next allocation.
     #[must_use]
-    pub fn end_addr(&self) -> Option<BlockAddr> {
+    pub(crate) fn end_addr(&self) -> Option<BlockAddr> {
         self.addr.map(|addr| BlockAddr(addr.0.saturating_add(self.count)))
     }
 }
@@ -91,7 +91,12 @@ pub(crate) async fn child(blocks: &impl Blocks, addr: BlockAddr) -> Result<Point
 ///
 /// # Errors
 /// Errors from reading the tree.
-pub async fn extents(blocks: &impl Blocks, dinode: &Dinode, first: u64, count: u64) -> Result<Vec<Extent>, FsError> {
+pub(crate) async fn extents(
+    blocks: &impl Blocks,
+    dinode: &Dinode,
+    first: u64,
+    count: u64,
+) -> Result<Vec<Extent>, FsError> {
     let mut found = Vec::new();
     let end = first.saturating_add(count);
     let mut block = first;
@@ -105,7 +110,7 @@ pub async fn extents(blocks: &impl Blocks, dinode: &Dinode, first: u64, count: u
 ///
 /// # Errors
 /// Errors from reading the tree.
-pub async fn extent_at(blocks: &impl Blocks, dinode: &Dinode, block: u64, end: u64) -> Result<Extent, FsError> {
+pub(crate) async fn extent_at(blocks: &impl Blocks, dinode: &Dinode, block: u64, end: u64) -> Result<Extent, FsError> {
     let mut found = Vec::new();
     next_extents(blocks, dinode, block, end.max(block + 1), &mut found).await?;
     Ok(found.first().copied().unwrap_or(Extent { first: block, count: 1, addr: None, fresh: false }))
@@ -177,7 +182,7 @@ async fn next_extents(
 /// # Errors
 /// `DinodeBlocks` if it takes more than `steps_max` steps, each to the end of a lowest array or of a hole, which means
 /// that the tree contains an array twice; errors from reading the tree.
-pub async fn missing_blocks(
+pub(crate) async fn missing_blocks(
     blocks: &impl Blocks,
     dinode: &Dinode,
     first: u64,

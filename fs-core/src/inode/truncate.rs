@@ -29,7 +29,7 @@ const PREFETCH_BLOCKS: usize = 64;
 ///
 /// # Errors
 /// `Corrupt`; read errors.
-pub async fn free_step(stage: &mut Stage<'_>, dinode: &mut Dinode, from: u64) -> Result<bool, FsError> {
+pub(crate) async fn free_step(stage: &mut Stage<'_>, dinode: &mut Dinode, from: u64) -> Result<bool, FsError> {
     stage.volume().data_runs.invalidate(dinode.ino);
     let mut budget = crate::mutants::step_blocks(FREE_BLOCKS_MAX);
     loop {
@@ -189,7 +189,7 @@ fn first_unneeded(volume: &Volume, size: u64) -> u64 {
 ///
 /// # Errors
 /// `Corrupt`; `NoSpace` if the quota change file has no free slot; device errors.
-pub async fn finish(volume: &Volume, ino: InodeNo) -> Result<(), FsError> {
+pub(crate) async fn finish(volume: &Volume, ino: InodeNo) -> Result<(), FsError> {
     while !volume.restart_if_contended(|| finish_step(volume, ino)).await? {
         yield_now().await;
     }
@@ -270,7 +270,7 @@ async fn has_tail(volume: &Volume, dinode: &Dinode, size: u64) -> Result<bool, F
 ///
 /// # Errors
 /// Read errors.
-pub async fn shrink(stage: &mut Stage<'_>, dinode: &mut Dinode, size: u64) -> Result<(), FsError> {
+pub(crate) async fn shrink(stage: &mut Stage<'_>, dinode: &mut Dinode, size: u64) -> Result<(), FsError> {
     // Unjournaled data is zeroed only once the size is durable, or a crash could leave zeroes within the old size.
     if dinode.is_stuffed() || dinode.is_journaled() || !has_tail(stage.volume(), dinode, size).await? {
         super::content::clear_tail(stage, dinode, size).await?;
@@ -286,7 +286,7 @@ pub async fn shrink(stage: &mut Stage<'_>, dinode: &mut Dinode, size: u64) -> Re
 ///
 /// # Errors
 /// `NoSpace`; read errors.
-pub async fn extend(stage: &mut Stage<'_>, dinode: &mut Dinode, size: u64) -> Result<(), FsError> {
+pub(crate) async fn extend(stage: &mut Stage<'_>, dinode: &mut Dinode, size: u64) -> Result<(), FsError> {
     if dinode.is_stuffed() && size > stage.block_size().stuffed_bytes_max() as u64 {
         map::unstuff(stage, dinode).await?;
     } else {

@@ -46,7 +46,7 @@ struct DescriptorEntry {
 
 /// The state of a walk through the log. The caller pushes the blocks from the tail up to, but excluding, the head.
 #[derive(Debug)]
-pub struct Chain<'a> {
+pub(crate) struct Chain<'a> {
     map: &'a JournalMap,
     head: Head,
     bounds: Bounds,
@@ -66,7 +66,12 @@ impl<'a> Chain<'a> {
     ///
     /// # Errors
     /// `JournalChain` if the head's tail is outside the journal.
-    pub fn new(map: &'a JournalMap, head: Head, bounds: Bounds, verify_checksums: bool) -> Result<Self, FsError> {
+    pub(crate) fn new(
+        map: &'a JournalMap,
+        head: Head,
+        bounds: Bounds,
+        verify_checksums: bool,
+    ) -> Result<Self, FsError> {
         let LogHeader { tail, blkno, .. } = head.header;
         if tail >= map.blocks() || blkno >= map.blocks() {
             return Err(map.chain_error(blkno));
@@ -77,7 +82,7 @@ impl<'a> Chain<'a> {
 
     /// The number of blocks that the caller must push.
     #[must_use]
-    pub const fn length(&self) -> u32 {
+    pub(crate) const fn length(&self) -> u32 {
         self.length
     }
 
@@ -85,7 +90,7 @@ impl<'a> Chain<'a> {
     ///
     /// # Errors
     /// `JournalChain`, `JournalTarget`.
-    pub fn push(&mut self, block: &[u8], records: &mut Vec<Record>) -> Result<(), FsError> {
+    pub(crate) fn push(&mut self, block: &[u8], records: &mut Vec<Record>) -> Result<(), FsError> {
         if self.pushed >= self.length || block.len() != self.size().bytes() {
             return Err(self.corruption());
         }
@@ -116,7 +121,7 @@ impl<'a> Chain<'a> {
     ///
     /// # Errors
     /// `JournalChain` if the walk has not reached the head, or the head's sequence number is not the next one.
-    pub fn finish(self, records: &mut Vec<Record>) -> Result<(), FsError> {
+    pub(crate) fn finish(self, records: &mut Vec<Record>) -> Result<(), FsError> {
         let follows = self.sequence.is_none_or(|before| before.checked_add(1) == Some(self.head.header.sequence));
         if self.pushed != self.length || !matches!(self.expected, Expected::Start) || !follows {
             return Err(self.corruption());

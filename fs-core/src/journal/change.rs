@@ -16,7 +16,7 @@ use crate::types::{BlockAddr, InodeNo};
 
 /// The kind of log descriptor under which a block is logged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum LogClass {
+pub(crate) enum LogClass {
     /// A block with a metadata header.
     Metadata,
     /// Journaled file data, which has no header.
@@ -25,7 +25,7 @@ pub enum LogClass {
 
 /// The new state of a block that a transaction logs.
 #[derive(Debug, Clone)]
-pub struct ChangedBlock {
+pub(crate) struct ChangedBlock {
     /// Its content.
     pub image: BlockImage,
     /// The glock that protects it.
@@ -36,7 +36,7 @@ pub struct ChangedBlock {
 
 /// A block of file data that is written in place without passing through the log.
 #[derive(Debug, Clone)]
-pub struct DataBlock {
+pub(crate) struct DataBlock {
     /// The file.
     pub ino: InodeNo,
     /// The block's address.
@@ -50,7 +50,7 @@ pub struct DataBlock {
 
 /// An addition to a slot of a quota change file. No other quota ID uses that slot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct SlotChange {
+pub(crate) struct SlotChange {
     /// The file.
     pub file: InodeNo,
     /// The block, which is pinned in the cache.
@@ -80,7 +80,7 @@ impl SlotChange {
 
 /// All changes of one operation, which are applied atomically.
 #[derive(Debug, Default)]
-pub struct Change {
+pub(crate) struct Change {
     /// Logged blocks.
     pub blocks: BTreeMap<BlockAddr, ChangedBlock>,
     /// Changes of resource group bitmaps.

@@ -27,7 +27,7 @@ impl Journal {
     ///
     /// # Errors
     /// Device errors, `Withdrawn`.
-    pub async fn checkpoint(&self) -> Result<bool, FsError> {
+    pub(crate) async fn checkpoint(&self) -> Result<bool, FsError> {
         self.checkpoint_if(|_| true).await?;
         Ok(!self.state.lock().to_checkpoint.is_empty())
     }

@@ -21,7 +21,7 @@ impl Journal {
     /// # Errors
     /// `Withdrawn`; device errors while freeing log space; `Corrupt` if the bitmaps contradict the change, which
     /// withdraws the node.
-    pub async fn commit(&self, change: Change) -> Result<u64, FsError> {
+    pub(crate) async fn commit(&self, change: Change) -> Result<u64, FsError> {
         self.commit_with_receipt(change, None).await
     }
 
@@ -253,7 +253,7 @@ impl Journal {
     ///
     /// # Errors
     /// Device errors, `Withdrawn`.
-    pub async fn empty(&self) -> Result<(), FsError> {
+    pub(crate) async fn empty(&self) -> Result<(), FsError> {
         self.flush_running(true).await
     }
 

@@ -78,7 +78,7 @@ impl Journal {
     ///
     /// # Errors
     /// Device errors, `Withdrawn`.
-    pub async fn prepare_inode_demotion(&self, ino: InodeNo) -> Result<(), FsError> {
+    pub(crate) async fn prepare_inode_demotion(&self, ino: InodeNo) -> Result<(), FsError> {
         self.prepare_inode_demotion_with(ino, Checksum::Restore).await
     }
 
@@ -134,7 +134,7 @@ impl Journal {
     ///
     /// # Errors
     /// Device errors, `Withdrawn`.
-    pub async fn prepare_demotion(&self, owner: Owner) -> Result<(), FsError> {
+    pub(crate) async fn prepare_demotion(&self, owner: Owner) -> Result<(), FsError> {
         self.write_back_and_revoke(owner, std::future::ready(Ok(()))).await?;
         if cfg!(debug_assertions) && self.is_shared {
             self.state.lock().check_demotable(owner);

@@ -11,7 +11,7 @@ const WAITING_MAX: usize = 65_536;
 
 impl Journal {
     /// Sets whether blocks that are freed from now on are discarded.
-    pub fn set_discards(&self, on: bool) {
+    pub(crate) fn set_discards(&self, on: bool) {
         self.discards.store(on, Ordering::Relaxed);
     }
 
@@ -36,7 +36,7 @@ impl Journal {
     ///
     /// # Errors
     /// `Withdrawn`.
-    pub async fn discard_freed(&self) -> Result<(), FsError> {
+    pub(crate) async fn discard_freed(&self) -> Result<(), FsError> {
         let _guard = self.discarding.lock().await;
         let runs = std::mem::take(&mut self.state.lock().to_discard);
         let mut sorted = runs.clone();

@@ -18,7 +18,7 @@ use crate::types::BlockAddr;
 
 /// A block as a log flush commits it.
 #[derive(Debug, Clone)]
-pub struct LogImage {
+pub(crate) struct LogImage {
     /// The block's address in the filesystem.
     pub addr: BlockAddr,
     /// Its content: one block, with its checksum already set.
@@ -34,19 +34,19 @@ const JDATA_ENTRY_BYTES: usize = 24;
 
 /// The most metadata blocks that one descriptor of lunfs lists.
 #[must_use]
-pub const fn metadata_per_descriptor(block_size: BlockSize) -> usize {
+pub(crate) const fn metadata_per_descriptor(block_size: BlockSize) -> usize {
     (block_size.bytes() - DESCRIPTOR_BYTES) / METADATA_ENTRY_BYTES
 }
 
 /// The most journaled data blocks that one descriptor of lunfs lists.
 #[must_use]
-pub const fn jdata_per_descriptor(block_size: BlockSize) -> usize {
+pub(crate) const fn jdata_per_descriptor(block_size: BlockSize) -> usize {
     (block_size.bytes() - DESCRIPTOR_BYTES) / JDATA_ENTRY_BYTES
 }
 
 /// Log blocks that the images and revokes of a flush take, without its header.
 #[must_use]
-pub const fn blocks_needed(block_size: BlockSize, metadata: usize, jdata: usize, revokes: usize) -> usize {
+pub(crate) const fn blocks_needed(block_size: BlockSize, metadata: usize, jdata: usize, revokes: usize) -> usize {
     let revoke_blocks = if revokes == 0 {
         0
     } else {
@@ -77,7 +77,7 @@ enum LogBlock {
 
 /// Produces the blocks of one log flush, in pieces of any size.
 #[derive(Debug)]
-pub struct Encoder<'a> {
+pub(crate) struct Encoder<'a> {
     jid: u32,
     block_size: BlockSize,
     metadata: Vec<&'a LogImage>,
@@ -89,7 +89,7 @@ pub struct Encoder<'a> {
 impl<'a> Encoder<'a> {
     /// Plans a flush of journal `jid`. No block may be twice in `metadata`, or twice in `jdata`.
     #[must_use]
-    pub fn new(
+    pub(crate) fn new(
         jid: u32,
         block_size: BlockSize,
         metadata: &'a [LogImage],
@@ -121,12 +121,12 @@ impl<'a> Encoder<'a> {
 
     /// How many log blocks these are; equal to [`blocks_needed`] for the same amounts.
     #[must_use]
-    pub fn block_count(&self) -> usize {
+    pub(crate) fn block_count(&self) -> usize {
         self.blocks.len()
     }
 
     /// Appends the blocks of `range`, counted from the start of the flush, to `out`.
-    pub fn append(&self, range: Range<usize>, out: &mut IoBuf) {
+    pub(crate) fn append(&self, range: Range<usize>, out: &mut IoBuf) {
         const ZEROES: [u8; BlockSize::MAX.bytes()] = [0; BlockSize::MAX.bytes()];
         for block in self.blocks.get(range).unwrap_or_default() {
             let start = out.len();

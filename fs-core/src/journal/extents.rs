@@ -28,7 +28,7 @@ pub struct Extent {
 
 /// Part of the log that is contiguous on the device.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Run {
+pub(crate) struct Run {
     /// First block, counted in the journal.
     pub position: u32,
     /// The address of that block on the device.
@@ -70,7 +70,12 @@ impl JournalMap {
     ///
     /// # Errors
     /// `JournalShape`.
-    pub fn with_any_size(jid: u32, inode: InodeNo, block_size: BlockSize, extents: &[Extent]) -> Result<Self, FsError> {
+    pub(crate) fn with_any_size(
+        jid: u32,
+        inode: InodeNo,
+        block_size: BlockSize,
+        extents: &[Extent],
+    ) -> Result<Self, FsError> {
         let mut runs: Vec<Run> = Vec::with_capacity(extents.len());
         let mut blocks = 0_u32;
         for extent in extents {
@@ -148,7 +153,7 @@ impl JournalMap {
 
     /// Whether a block belongs to both journals.
     #[must_use]
-    pub fn overlaps(&self, other: &Self) -> bool {
+    pub(crate) fn overlaps(&self, other: &Self) -> bool {
         self.occupied.iter().any(|(first, last)| {
             let before = other.occupied.partition_point(|(start, _)| start <= last);
             other.occupied[..before].last().is_some_and(|(_, end)| end >= first)
@@ -157,7 +162,7 @@ impl JournalMap {
 
     /// Splits the `count` blocks from `position` into runs that are contiguous on the device, wrapping at the end of
     /// the journal. It covers the journal at most once, and yields nothing for a position past the end.
-    pub fn runs(&self, position: u32, count: u32) -> impl Iterator<Item = Run> + '_ {
+    pub(crate) fn runs(&self, position: u32, count: u32) -> impl Iterator<Item = Run> + '_ {
         let mut position = position;
         let mut left = if position < self.blocks { count.min(self.blocks) } else { 0 };
         let mut index = self.runs.partition_point(|run| run.position <= position).saturating_sub(1);

@@ -83,7 +83,7 @@ impl Journal {
     ///
     /// # Errors
     /// Device errors, `Withdrawn`.
-    pub async fn flush(&self, number: u64) -> Result<(), FsError> {
+    pub(crate) async fn flush(&self, number: u64) -> Result<(), FsError> {
         if self.durable.load(Ordering::Acquire) >= number {
             return self.disk.health.check();
         }

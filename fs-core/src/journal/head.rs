@@ -37,7 +37,7 @@ pub struct Head {
 impl Head {
     /// Parses `block`, which is at `position` in the journal. `None` if it is not a valid header.
     #[must_use]
-    pub fn parse(block: &[u8], position: u32) -> Option<Self> {
+    pub(crate) fn parse(block: &[u8], position: u32) -> Option<Self> {
         let header = log::parse_header(block, position)?;
         let stamp = log::stamp(block).filter(|_| header.stamped);
         Some(Self { header, owners_named: stamp.is_some_and(|stamp| stamp.flags.get() & STAMP_OWNERS_INCOMPLETE == 0) })
@@ -46,7 +46,7 @@ impl Head {
 
 /// The state of a linear scan for the head. The caller pushes the blocks of a journal in order from the first.
 #[derive(Debug, Default)]
-pub struct Search {
+pub(crate) struct Search {
     position: u32,
     first: Option<Head>,
     best: Option<Head>,
@@ -56,7 +56,7 @@ pub struct Search {
 
 impl Search {
     /// Examines the next block. Returns true when the search is over and needs no more blocks.
-    pub fn push(&mut self, block: &[u8]) -> bool {
+    pub(crate) fn push(&mut self, block: &[u8]) -> bool {
         if self.end.is_none()
             && let Some(head) = Head::parse(block, self.position)
         {
@@ -72,7 +72,7 @@ impl Search {
 
     /// The head; `None` when there was no valid header at all.
     #[must_use]
-    pub const fn finish(self) -> Option<Head> {
+    pub(crate) const fn finish(self) -> Option<Head> {
         self.best
     }
 

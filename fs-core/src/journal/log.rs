@@ -147,7 +147,7 @@ impl State {
 
 /// The state from which a mount continues a journal.
 #[derive(Debug, Clone, Copy)]
-pub struct Start {
+pub(crate) struct Start {
     /// Position of the last header.
     pub head: u32,
     /// Its sequence number.
@@ -207,7 +207,7 @@ pub struct Journal {
 
 /// The per-node system files that log headers refer to.
 #[derive(Debug, Clone, Copy)]
-pub struct NodeFiles {
+pub(crate) struct NodeFiles {
     /// The node's statfs_change dinode; it is pinned in the cache.
     pub statfs_change: InodeNo,
     /// The node's quota_change dinode.
@@ -217,7 +217,7 @@ pub struct NodeFiles {
 impl Journal {
     /// Continues the journal at `start`.
     #[must_use]
-    pub fn new(
+    pub(crate) fn new(
         disk: Arc<Disk>,
         cache: Arc<Cache>,
         rgrps: Arc<Rgrps>,
@@ -301,20 +301,20 @@ impl Journal {
 
     /// This node's changes of the statfs counters that are not yet in the statfs file.
     #[must_use]
-    pub fn local(&self) -> StatfsDelta {
+    pub(crate) fn local(&self) -> StatfsDelta {
         self.state.lock().local_statfs
     }
 
     /// Whether there may be freed blocks that become available only after a log flush or a discard.
     #[must_use]
-    pub fn has_pending_frees(&self) -> bool {
+    pub(crate) fn has_pending_frees(&self) -> bool {
         let state = self.state.lock();
         !state.running.freed.is_empty() || state.sealed.is_some() || !state.to_discard.is_empty()
     }
 
     /// Whether the file data of `ino` at `addr` is dirty.
     #[must_use]
-    pub fn is_unwritten(&self, ino: InodeNo, addr: BlockAddr) -> bool {
+    pub(crate) fn is_unwritten(&self, ino: InodeNo, addr: BlockAddr) -> bool {
         self.has_unwritten(ino, addr, 1)
     }
 
@@ -334,7 +334,7 @@ impl Journal {
 
     /// Makes the next [`Journal::close`] write a clean header even if the last header is clean already. This call
     /// writes nothing.
-    pub fn write_clean_header(&self) {
+    pub(crate) fn write_clean_header(&self) {
         self.state.lock().clean = false;
     }
 
@@ -348,7 +348,7 @@ impl Journal {
     ///
     /// # Errors
     /// Device errors, `Withdrawn`.
-    pub async fn record_orphans(&self) -> Result<(), FsError> {
+    pub(crate) async fn record_orphans(&self) -> Result<(), FsError> {
         self.leave_orphans(true);
         self.write_clean_header();
         self.write_log(HeaderReason::Clean, 0).await

@@ -33,7 +33,7 @@ impl Owner {
     pub const UNKNOWN: Self = Self(0);
 
     /// The quota file, which has a lock of its own.
-    pub const QUOTAS: Self = Self(8 << NUMBER_BITS | NUMBER_MAX);
+    pub(crate) const QUOTAS: Self = Self(8 << NUMBER_BITS | NUMBER_MAX);
 
     /// The lock of `kind` with `number`; [`Self::UNKNOWN`] for a number that does not fit.
     #[must_use]
@@ -52,7 +52,7 @@ impl Owner {
 
     /// The value in a descriptor.
     #[must_use]
-    pub const fn bits(self) -> u64 {
+    pub(crate) const fn bits(self) -> u64 {
         self.0
     }
 
@@ -101,7 +101,7 @@ impl Owners {
 
     /// Whether the log may contain blocks of `owner`.
     #[must_use]
-    pub fn concerns(&self, owner: Owner) -> bool {
+    pub(crate) fn concerns(&self, owner: Owner) -> bool {
         match self {
             Self::These(owners) => owners.contains(&owner),
             Self::All => true,

@@ -87,7 +87,7 @@ pub struct Replayed {
 impl Log {
     /// The header that ends the log.
     #[must_use]
-    pub const fn head(&self) -> &Head {
+    pub(crate) const fn head(&self) -> &Head {
         &self.head
     }
 

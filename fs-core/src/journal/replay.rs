@@ -25,7 +25,7 @@ pub struct Image {
 
 /// One item of a log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Record {
+pub(crate) enum Record {
     /// A new image of the block `home`.
     Logged {
         /// The block's address in the filesystem.
@@ -47,7 +47,7 @@ pub enum Record {
 
 /// Builds a [`Plan`] from the records of a log.
 #[derive(Debug, Default)]
-pub struct Replay {
+pub(crate) struct Replay {
     latest: BTreeMap<BlockAddr, Image>,
     revoked: u64,
     skipped: u64,
@@ -71,7 +71,7 @@ pub struct Plan {
 
 impl Replay {
     /// Takes the next record.
-    pub fn push(&mut self, record: Record) {
+    pub(crate) fn push(&mut self, record: Record) {
         match record {
             Record::Logged { home, image } => {
                 self.uncommitted = true;
@@ -95,7 +95,7 @@ impl Replay {
 
     /// Returns the plan. The last record must have been `Committed`; the caller must not push uncommitted records.
     #[must_use]
-    pub fn finish(self) -> Plan {
+    pub(crate) fn finish(self) -> Plan {
         let mut owners = self.owners;
         for image in self.latest.values() {
             owners.insert(image.owner);

@@ -28,7 +28,7 @@ impl Journal {
     ///
     /// # Errors
     /// Device errors, `Withdrawn`.
-    pub async fn sync(&self) -> Result<(), FsError> {
+    pub(crate) async fn sync(&self) -> Result<(), FsError> {
         let sync = {
             let syncs = &mut self.state.lock().syncs;
             syncs.begun += 1;
@@ -60,7 +60,7 @@ impl Journal {
     ///
     /// # Errors
     /// Device errors, `Withdrawn`.
-    pub async fn sync_inode(&self, ino: InodeNo) -> Result<(), FsError> {
+    pub(crate) async fn sync_inode(&self, ino: InodeNo) -> Result<(), FsError> {
         self.sync_from(ino, Scope::Times).await
     }
 

@@ -79,7 +79,7 @@ impl Journal {
     ///
     /// # Errors
     /// Device errors, `Withdrawn`.
-    pub async fn write_inode(&self, ino: InodeNo) -> Result<(), FsError> {
+    pub(crate) async fn write_inode(&self, ino: InodeNo) -> Result<(), FsError> {
         self.write_data(Some(ino)).await
     }
 

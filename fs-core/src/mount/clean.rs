@@ -45,7 +45,7 @@ pub async fn unmount(volume: &Volume) -> Result<(), FsError> {
 ///
 /// # Errors
 /// Device errors, `Corrupt`, `Withdrawn`. The journal then stays dirty.
-pub async fn make_clean(volume: &Volume) -> Result<(), FsError> {
+pub(crate) async fn make_clean(volume: &Volume) -> Result<(), FsError> {
     make_clean_within(volume, FORGET_MAX).await
 }
 

@@ -190,7 +190,7 @@ async fn add_counters(volume: &Volume, files: &[(u32, InodeNo)]) -> Result<bool,
 ///
 /// # Errors
 /// Errors of reading.
-pub async fn refresh(volume: &Volume) -> Result<(), FsError> {
+pub(crate) async fn refresh(volume: &Volume) -> Result<(), FsError> {
     if volume.glocks.is_shared() {
         let _guard = volume.glocks.lock(Name::inode(volume.statfs_file), Mode::Shared).await?;
         let mut counts = read(&volume.blocks(volume.statfs_file), volume.statfs_file).await?;
@@ -210,7 +210,7 @@ pub async fn refresh(volume: &Volume) -> Result<(), FsError> {
 ///
 /// # Errors
 /// Errors of reading.
-pub async fn refresh_with_timeout(volume: &Volume) -> Result<(), FsError> {
+pub(crate) async fn refresh_with_timeout(volume: &Volume) -> Result<(), FsError> {
     let is_up_to_date =
         unless_unreadable(with_lock_timeout(&volume.env, REFRESH_TIMEOUT, refresh(volume)).await)?.flatten().is_some();
     if !is_up_to_date && *volume.statfs_master.lock() == StatfsDelta::default() {

@@ -8,7 +8,7 @@ use crate::types::InodeNo;
 use crate::volume::Volume;
 
 /// Most journals that a volume can have: names have three digits.
-pub const JOURNALS_MAX: u32 = 1000;
+pub(crate) const JOURNALS_MAX: u32 = 1000;
 
 pub(crate) async fn child(volume: &Volume, parent: InodeNo, name: &'static str) -> Result<InodeNo, FsError> {
     let (_guard, dir) = volume.lock_inode(parent, Mode::Shared).await?;

@@ -32,7 +32,7 @@ enum Staged {
 }
 
 /// Returns whether a long operation should continue; false once its caller has been interrupted.
-pub type ShouldContinue<'a> = &'a (dyn Fn() -> bool + Send + Sync);
+pub(crate) type ShouldContinue<'a> = &'a (dyn Fn() -> bool + Send + Sync);
 
 /// Applies `how` to the byte range `range` in steps, between which other operations may use the file. After an error
 /// the range is partly done: each byte and the size have either their old or their new value.
@@ -40,7 +40,7 @@ pub type ShouldContinue<'a> = &'a (dyn Fn() -> bool + Send + Sync);
 /// # Errors
 /// `NoSpace`, before any change if the volume has too little free space in total; `QuotaExceeded`, `TooLarge`,
 /// `NotPermitted`, `ReadOnly`, `IsDirectory`, `Invalid`; `Interrupted`; read and journal errors.
-pub async fn fallocate(
+pub(crate) async fn fallocate(
     volume: &Volume,
     ino: InodeNo,
     range: Range<u64>,

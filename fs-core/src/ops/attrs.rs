@@ -20,7 +20,7 @@ use crate::xattr::{XattrName, change};
 
 /// # Errors
 /// `NotPermitted` for an immutable inode.
-pub fn check_not_immutable(dinode: &Dinode) -> Result<(), FsError> {
+pub(crate) fn check_not_immutable(dinode: &Dinode) -> Result<(), FsError> {
     if dinode.flags & flags::IMMUTABLE != 0 {
         return Err(FsError::NotPermitted("the inode is immutable"));
     }
@@ -29,7 +29,7 @@ pub fn check_not_immutable(dinode: &Dinode) -> Result<(), FsError> {
 
 /// # Errors
 /// `NotPermitted` for an immutable or append-only inode.
-pub fn check_changeable(dinode: &Dinode) -> Result<(), FsError> {
+pub(crate) fn check_changeable(dinode: &Dinode) -> Result<(), FsError> {
     check_not_immutable(dinode)?;
     if dinode.flags & flags::APPENDONLY != 0 {
         return Err(FsError::NotPermitted("the inode is append-only"));
@@ -43,7 +43,7 @@ pub fn check_changeable(dinode: &Dinode) -> Result<(), FsError> {
 ///
 /// # Errors
 /// `Corrupt`; read errors.
-pub async fn drop_privileges(
+pub(crate) async fn drop_privileges(
     stage: &mut Stage<'_>,
     dinode: &mut Dinode,
     caller: Caller,
@@ -77,7 +77,7 @@ async fn drop_capabilities(stage: &mut Stage<'_>, dinode: &mut Dinode) -> Result
 ///
 /// # Errors
 /// `NotOwner`.
-pub fn check_owner(
+pub(crate) fn check_owner(
     volume: &Volume,
     dinode: &Dinode,
     caller: Caller,
@@ -111,7 +111,7 @@ pub(super) fn check_sticky(volume: &Volume, dir: &Dinode, entry: Ownership) -> R
 ///
 /// # Errors
 /// `NotPermitted`.
-pub fn check_privileges(dinode: &Dinode, caller: Caller, always: bool) -> Result<(), FsError> {
+pub(crate) fn check_privileges(dinode: &Dinode, caller: Caller, always: bool) -> Result<(), FsError> {
     let is_privileged = dinode.permissions & 0o4000 != 0 || dinode.permissions & 0o2010 == 0o2010;
     if dinode.flags & flags::APPENDONLY != 0 && is_privileged && (caller.uid != 0 || always) {
         return Err(FsError::NotPermitted("cannot clear the setuid or setgid bit of an append-only inode"));
@@ -160,14 +160,14 @@ fn is_touch(change: &SetAttr) -> bool {
 
 /// # Errors
 /// Read errors.
-pub async fn getattr(volume: &Volume, ino: InodeNo) -> Result<Attr, FsError> {
+pub(crate) async fn getattr(volume: &Volume, ino: InodeNo) -> Result<Attr, FsError> {
     Ok(glimpse::stat(volume, ino).await?.attr)
 }
 
 /// # Errors
 /// `NotPermitted`, `ReadOnly`, `IsDirectory` and `Invalid` for resizing a non-regular file, `TooLarge`, `NoSpace`,
 /// `QuotaExceeded`; read and journal errors.
-pub async fn setattr(volume: &Volume, ino: InodeNo, change: &SetAttr, caller: Caller) -> Result<Attr, FsError> {
+pub(crate) async fn setattr(volume: &Volume, ino: InodeNo, change: &SetAttr, caller: Caller) -> Result<Attr, FsError> {
     volume.check_writable()?;
     let (mut guard, mut dinode) = match change.size_bytes {
         Some(_) => truncate::lock_finished(volume, ino).await?,
@@ -267,7 +267,7 @@ async fn set_size(stage: &mut Stage<'_>, dinode: &mut Dinode, size: u64) -> Resu
 ///
 /// # Errors
 /// `NotPermitted`, `ReadOnly`, and as [`setattr`].
-pub async fn open(volume: &Volume, ino: InodeNo, wanted: OpenFlags, caller: Caller) -> Result<(), FsError> {
+pub(crate) async fn open(volume: &Volume, ino: InodeNo, wanted: OpenFlags, caller: Caller) -> Result<(), FsError> {
     volume.disk.health.check()?;
     if !wanted.write && !wanted.truncate {
         return Ok(());

@@ -32,7 +32,7 @@ const DEPTH_MAX: usize = 1 << 16;
 ///
 /// # Errors
 /// `NotFound` if one of them was removed, `PointerCircle`; read errors.
-pub async fn ancestors(volume: &Volume, ino: InodeNo) -> Result<Vec<InodeNo>, FsError> {
+pub(crate) async fn ancestors(volume: &Volume, ino: InodeNo) -> Result<Vec<InodeNo>, FsError> {
     Ok(lineage(volume, ino).await?.0)
 }
 
@@ -68,7 +68,7 @@ pub(crate) async fn lineage(volume: &Volume, ino: InodeNo) -> Result<(Vec<InodeN
 
 /// The directory entries, with their directories, that are verified to lead down the tree.
 #[derive(Debug, Default)]
-pub struct Below(Vec<(InodeNo, Link)>);
+pub(crate) struct Below(Vec<(InodeNo, Link)>);
 
 impl Below {
     /// Exclusively locks the inode of `link`, an entry of the locked directory `dir`. Returns `None` if another local
@@ -77,7 +77,7 @@ impl Below {
     ///
     /// # Errors
     /// Read errors.
-    pub async fn lock<'v>(
+    pub(crate) async fn lock<'v>(
         &self,
         volume: &'v Volume,
         dir: InodeNo,
@@ -107,7 +107,7 @@ impl Below {
     ///
     /// # Errors
     /// `DirentTarget` or `PointerCircle` if it does not; read errors.
-    pub async fn check(&mut self, volume: &Volume, dir: InodeNo, name: &[u8]) -> Result<(), FsError> {
+    pub(crate) async fn check(&mut self, volume: &Volume, dir: InodeNo, name: &[u8]) -> Result<(), FsError> {
         let mut rename = None;
         let (link, _held) = loop {
             let (guard, dinode) = volume.lock_inode(dir, Mode::Shared).await?;

@@ -23,7 +23,7 @@ use crate::volume::Volume;
 ///
 /// # Errors
 /// `Exists`; `ReadOnly`; read and journal errors.
-pub async fn make(volume: &Volume, name: &[u8], len_bytes: u64) -> Result<Option<u64>, FsError> {
+pub(crate) async fn make(volume: &Volume, name: &[u8], len_bytes: u64) -> Result<Option<u64>, FsError> {
     volume.check_writable()?;
     // The space of a file that was just removed may be needed.
     volume.reclaim().await?;

@@ -37,7 +37,7 @@ pub struct FilePosition {
 /// `Invalid` for overlapping ranges of one file; `NoSpace`, `QuotaExceeded`, `TooLarge`, `NotPermitted`, `ReadOnly`,
 /// `IsDirectory`; read and journal errors. Once bytes have been copied, `NoSpace`, `QuotaExceeded`, `TooLarge` and
 /// `NotPermitted` make the copy short instead.
-pub async fn copy(
+pub(crate) async fn copy(
     volume: &Volume,
     source: FilePosition,
     target: FilePosition,

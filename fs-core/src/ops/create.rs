@@ -27,7 +27,7 @@ const NEW_GLOCK_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The type of a new inode.
 #[derive(Debug, Clone, Copy)]
-pub enum New<'a> {
+pub(crate) enum New<'a> {
     /// Regular file, device node, pipe or socket.
     Node {
         /// Its type.
@@ -137,7 +137,7 @@ async fn allocate_and_lock(
 /// # Errors
 /// `Exists`, `NotFound`, `NotDirectory`, `NameTooLong`, `NoSpace`, `QuotaExceeded`, `ReadOnly`, `NotPermitted`,
 /// `TooManyLinks`; read and journal errors.
-pub async fn create(
+pub(crate) async fn create(
     volume: &Volume,
     parent: InodeNo,
     name: &[u8],
@@ -271,7 +271,12 @@ pub(super) async fn stage_inode<'v>(
 ///
 /// # Errors
 /// As [`create`].
-pub async fn tmpfile(volume: &Volume, parent: InodeNo, permissions: u32, caller: Caller) -> Result<Attr, FsError> {
+pub(crate) async fn tmpfile(
+    volume: &Volume,
+    parent: InodeNo,
+    permissions: u32,
+    caller: Caller,
+) -> Result<Attr, FsError> {
     volume.check_writable()?;
     let (_guard, dir) = volume.lock_inode(parent, Mode::Exclusive).await?;
     check_directory(&dir)?;
@@ -389,7 +394,7 @@ fn new_dinode(
 ///
 /// # Errors
 /// As [`create`]; `NotPermitted` for directories, `NotFound` for an inode that has lost its last link.
-pub async fn link(
+pub(crate) async fn link(
     volume: &Volume,
     ino: InodeNo,
     parent: InodeNo,

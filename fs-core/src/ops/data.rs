@@ -32,7 +32,7 @@ pub(super) fn check_regular(dinode: &Dinode) -> Result<(), FsError> {
 
 /// # Errors
 /// `IsDirectory`, `Invalid`; read errors.
-pub async fn read(volume: &Volume, ino: InodeNo, offset: u64, len: u32) -> Result<ReadData, FsError> {
+pub(crate) async fn read(volume: &Volume, ino: InodeNo, offset: u64, len: u32) -> Result<ReadData, FsError> {
     read_as(volume, ino, offset, len, ReadKind::Uncached, Atime::Update).await
 }
 
@@ -86,7 +86,7 @@ pub(crate) async fn read_as(
 ///
 /// # Errors
 /// As [`read`].
-pub async fn read_pages(
+pub(crate) async fn read_pages(
     volume: &Volume,
     ino: InodeNo,
     offset: u64,
@@ -142,7 +142,7 @@ pub(crate) async fn fill_pages(
 ///
 /// # Errors
 /// Read and journal errors.
-pub async fn access(volume: &Volume, ino: InodeNo) -> Result<bool, FsError> {
+pub(crate) async fn access(volume: &Volume, ino: InodeNo) -> Result<bool, FsError> {
     if volume.is_read_only() || volume.access_times.policy(false) == AtimePolicy::Noatime {
         return Ok(false);
     }
@@ -179,7 +179,7 @@ pub(super) fn is_access_time_due(volume: &Volume, dinode: &Dinode) -> bool {
 ///
 /// # Errors
 /// Journal errors.
-pub async fn accessed(volume: &Volume, dinode: &Dinode) -> Result<(), FsError> {
+pub(crate) async fn accessed(volume: &Volume, dinode: &Dinode) -> Result<(), FsError> {
     if !is_access_time_due(volume, dinode) {
         return Ok(());
     }
@@ -226,7 +226,7 @@ pub struct Written {
 /// # Errors
 /// `NoSpace` or `QuotaExceeded` if no byte could be written, `TooLarge`, `NotPermitted`, `ReadOnly`; read and journal
 /// errors.
-pub async fn write(
+pub(crate) async fn write(
     volume: &Volume,
     ino: InodeNo,
     offset: u64,
@@ -472,7 +472,7 @@ async fn try_write(
 
 /// # Errors
 /// `NoSuchRange`; read errors.
-pub async fn seek(volume: &Volume, ino: InodeNo, offset: u64, target: SeekTarget) -> Result<u64, FsError> {
+pub(crate) async fn seek(volume: &Volume, ino: InodeNo, offset: u64, target: SeekTarget) -> Result<u64, FsError> {
     let _guard = volume.glocks.lock(Name::inode(ino), Mode::Shared).await?;
     // This node's direct writes fill holes concurrently with a shared holder, and the seek checks the tree against the
     // block count.
@@ -488,7 +488,7 @@ pub async fn seek(volume: &Volume, ino: InodeNo, offset: u64, target: SeekTarget
 ///
 /// # Errors
 /// `IsDirectory`, `Invalid` for anything but a regular file; read errors.
-pub async fn device_offset(volume: &Volume, ino: InodeNo, offset: u64) -> Result<Option<u64>, FsError> {
+pub(crate) async fn device_offset(volume: &Volume, ino: InodeNo, offset: u64) -> Result<Option<u64>, FsError> {
     let (_guard, dinode) = volume.lock_inode(ino, Mode::Shared).await?;
     check_regular(&dinode)?;
     if dinode.is_stuffed() || dinode.is_journaled() || offset >= dinode.size {

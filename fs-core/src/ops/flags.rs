@@ -13,7 +13,7 @@ use crate::volume::Volume;
 ///
 /// # Errors
 /// `Unsupported` for other inodes, which have none; read errors.
-pub async fn get(volume: &Volume, ino: InodeNo) -> Result<InodeFlags, FsError> {
+pub(crate) async fn get(volume: &Volume, ino: InodeNo) -> Result<InodeFlags, FsError> {
     let (_guard, dinode) = volume.lock_inode(ino, Mode::Shared).await?;
     check_kind(&dinode)?;
     Ok(visible_flags(&dinode))

@@ -117,7 +117,7 @@ impl GlimpseReply {
 ///
 /// # Errors
 /// `Corrupt` if the block is no longer a dinode; read errors.
-pub async fn stat(volume: &Volume, ino: InodeNo) -> Result<InodeStat, FsError> {
+pub(crate) async fn stat(volume: &Volume, ino: InodeNo) -> Result<InodeStat, FsError> {
     stat_with(volume, ino, false).await
 }
 

@@ -14,7 +14,7 @@ use crate::volume::{Volume, groups};
 ///
 /// # Errors
 /// `Stale` if the block is not a dinode, or is that of an orphan or a system file; read errors.
-pub async fn by_number(volume: &Volume, ino: InodeNo) -> Result<Attr, FsError> {
+pub(crate) async fn by_number(volume: &Volume, ino: InodeNo) -> Result<Attr, FsError> {
     find(volume, ino, None, Orphan::Stale).await
 }
 

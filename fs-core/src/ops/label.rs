@@ -15,7 +15,7 @@ use crate::volume::Volume;
 const FOREIGN: &str = "changing the lock table of a GFS2 volume (unmount it on all nodes and use tunegfs2)";
 
 /// The maximum length of a label in bytes. The superblock's field ends with a NUL.
-pub const LABEL_BYTES_MAX: usize = NAME_BYTES - 1;
+pub(crate) const LABEL_BYTES_MAX: usize = NAME_BYTES - 1;
 
 /// Why a label is invalid. mkfs, `lunfs label` and the ioctl all apply these rules.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -73,7 +73,7 @@ fn check_protocol(superblock: &Superblock) -> Result<(), FsError> {
 ///
 /// # Errors
 /// Device errors.
-pub async fn get(volume: &Volume) -> Result<String, FsError> {
+pub(crate) async fn get(volume: &Volume) -> Result<String, FsError> {
     if volume.glocks.is_shared() {
         match of_device(&**volume.disk.device()).await {
             Ok(label) => *volume.label.lock() = label,

@@ -21,7 +21,7 @@ pub(super) const CHILD_LOCK_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// # Errors
 /// `NotDirectory`.
-pub fn check_directory(dinode: &Dinode) -> Result<(), FsError> {
+pub(crate) fn check_directory(dinode: &Dinode) -> Result<(), FsError> {
     if dinode.kind == FileKind::Directory { Ok(()) } else { Err(FsError::NotDirectory) }
 }
 
@@ -29,7 +29,7 @@ pub fn check_directory(dinode: &Dinode) -> Result<(), FsError> {
 ///
 /// # Errors
 /// `DirentTarget`.
-pub fn check_target(link: &Link, dinode: &Dinode) -> Result<(), FsError> {
+pub(crate) fn check_target(link: &Link, dinode: &Dinode) -> Result<(), FsError> {
     if link.formal == dinode.formal && link.kind == dinode.kind {
         Ok(())
     } else {
@@ -42,7 +42,7 @@ pub fn check_target(link: &Link, dinode: &Dinode) -> Result<(), FsError> {
 ///
 /// # Errors
 /// `NotFound`, `NameTooLong`, `DirentTarget`; read errors.
-pub async fn find(volume: &Volume, dir: &Dinode, name: &[u8]) -> Result<Link, FsError> {
+pub(crate) async fn find(volume: &Volume, dir: &Dinode, name: &[u8]) -> Result<Link, FsError> {
     let link = dir::lookup(&volume.blocks(dir.ino), dir, name).await?.ok_or(FsError::NotFound)?;
     if link.ino == dir.ino && name != dir::DOT && name != dir::DOT_DOT {
         return Err(CorruptKind::DirentTarget.at(dir.ino.addr()));
@@ -56,7 +56,7 @@ pub async fn find(volume: &Volume, dir: &Dinode, name: &[u8]) -> Result<Link, Fs
 /// # Errors
 /// `NotFound`, `NotDirectory`, `NameTooLong`; `Stale` for `.` of an inode that does not exist, and for `..` of a
 /// removed directory; read errors.
-pub async fn lookup(volume: &Volume, parent: InodeNo, name: &[u8]) -> Result<Attr, FsError> {
+pub(crate) async fn lookup(volume: &Volume, parent: InodeNo, name: &[u8]) -> Result<Attr, FsError> {
     if name == dir::DOT {
         return handle::by_number(volume, parent).await;
     }
@@ -132,7 +132,11 @@ pub(super) async fn follow_entry(
 ///
 /// # Errors
 /// `NotDirectory`, `NameTooLong`; read errors.
-pub async fn resolve(volume: &Volume, parent: InodeNo, names: &[&[u8]]) -> Result<Vec<Option<InodeNo>>, FsError> {
+pub(crate) async fn resolve(
+    volume: &Volume,
+    parent: InodeNo,
+    names: &[&[u8]],
+) -> Result<Vec<Option<InodeNo>>, FsError> {
     Ok(links(volume, parent, names).await?.into_iter().map(|link| Some(link?.ino)).collect())
 }
 
@@ -150,7 +154,7 @@ pub(crate) async fn links(volume: &Volume, parent: InodeNo, names: &[&[u8]]) -> 
 ///
 /// # Errors
 /// `Invalid` for anything else; read errors.
-pub async fn readlink(volume: &Volume, ino: InodeNo) -> Result<Vec<u8>, FsError> {
+pub(crate) async fn readlink(volume: &Volume, ino: InodeNo) -> Result<Vec<u8>, FsError> {
     let (_guard, link) = volume.lock_inode(ino, Mode::Shared).await?;
     if link.kind != FileKind::Symlink {
         return Err(FsError::Invalid("not a symbolic link"));

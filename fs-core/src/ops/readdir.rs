@@ -16,7 +16,7 @@ const BATCH: usize = 256;
 
 /// # Errors
 /// `NotDirectory`; read errors.
-pub async fn readdir(
+pub(crate) async fn readdir(
     volume: &Volume,
     ino: InodeNo,
     mut after: u64,
@@ -46,7 +46,7 @@ pub async fn readdir(
 ///
 /// # Errors
 /// `NotDirectory`; read errors.
-pub async fn readdirplus(
+pub(crate) async fn readdirplus(
     volume: &Volume,
     ino: InodeNo,
     mut after: u64,

@@ -113,7 +113,7 @@ impl<'v> LockedInodes<'v> {
 /// # Errors
 /// `NotFound`, `Exists`, `NotDirectory`, `IsDirectory`, `NotEmpty`, `Invalid` for moving a directory into itself,
 /// `NotPermitted`, `NoSpace`, `QuotaExceeded`, `ReadOnly`; read and journal errors.
-pub async fn rename(
+pub(crate) async fn rename(
     volume: &Volume,
     from: EntryLocation<'_>,
     to: EntryLocation<'_>,
@@ -127,7 +127,7 @@ pub async fn rename(
 ///
 /// # Errors
 /// As [`rename`]; `Invalid` for an exchange.
-pub async fn rename_with_whiteout(
+pub(crate) async fn rename_with_whiteout(
     volume: &Volume,
     from: EntryLocation<'_>,
     to: EntryLocation<'_>,

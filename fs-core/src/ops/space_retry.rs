@@ -10,10 +10,9 @@ use crate::glock::interrupt::{unless_interrupted, with_lock_timeout};
 use crate::glock::served;
 use crate::ops::free_status::{FreeWatch, POLL_INTERVAL};
 use crate::volume::Volume;
-pub use crate::volume::free_timeout::PeerFreeTimeout;
 
 /// The retry state of one operation or of one of its steps: the remedies that have been tried.
-pub struct SpaceRetry<'v> {
+pub(crate) struct SpaceRetry<'v> {
     volume: &'v Volume,
     /// Keeps trims from making free blocks unavailable, from the first ENOSPC on.
     no_trim: Option<TrimExclusionGuard<'v>>,
@@ -36,7 +35,7 @@ const QUOTA_WAIT_MAX: Duration = Duration::from_secs(2);
 
 impl<'v> SpaceRetry<'v> {
     /// The state before the first failure.
-    pub fn new(volume: &'v Volume) -> Self {
+    pub(crate) fn new(volume: &'v Volume) -> Self {
         Self {
             volume,
             no_trim: None,
@@ -56,7 +55,7 @@ impl<'v> SpaceRetry<'v> {
     ///
     /// # Errors
     /// `error` if it is of another kind, or if all remedies have been tried; read and journal errors.
-    pub async fn prepare(&mut self, error: FsError, blocks: &mut u64) -> Result<(), FsError> {
+    pub(crate) async fn prepare(&mut self, error: FsError, blocks: &mut u64) -> Result<(), FsError> {
         match error {
             // A peer's change must stay one transaction. If space is short, the peer runs it itself.
             error if served::is_serving() => return self.volume.wait_for_lock(error).await,

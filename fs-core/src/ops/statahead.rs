@@ -18,7 +18,6 @@ use crate::prefetch::scan as prefetch;
 use crate::types::{Attr, InodeNo};
 use crate::volume::Volume;
 use crate::volume::walks::DirectoryWalk;
-pub use crate::volume::walks::Walks;
 
 /// The most glocks that are requested concurrently.
 const CONCURRENT_REQUESTS_MAX: usize = 64;
@@ -53,7 +52,7 @@ pub async fn after(volume: &Volume, dir: &Dinode, name: &[u8], ino: InodeNo) -> 
 
 /// Prefetches the glocks and dinodes of `inodes`. Errors are ignored: an operation that needs one of the inodes locks
 /// it again and reports them.
-pub async fn lock_all(volume: &Volume, inodes: Vec<InodeNo>, mode: Mode) {
+pub(crate) async fn lock_all(volume: &Volume, inodes: Vec<InodeNo>, mode: Mode) {
     if inodes.is_empty() {
         return;
     }
@@ -74,7 +73,7 @@ pub async fn lock_all(volume: &Volume, inodes: Vec<InodeNo>, mode: Mode) {
 
 /// Prefetches the attributes of `inodes`. For each whose glock this node lacks, it glimpses at the peer that is
 /// changing it, or else takes the glock. Returns the attributes from the glimpses.
-pub async fn glimpse_or_lock_all(
+pub(crate) async fn glimpse_or_lock_all(
     volume: &Volume,
     inodes: impl Iterator<Item = InodeNo> + Send,
 ) -> HashMap<InodeNo, Attr> {

@@ -22,7 +22,7 @@ const BATCH_BLOCKS: u32 = 16_384;
 /// `NotPermitted` without the capability, `Unsupported` if the device does not support discard, `Invalid` for a range
 /// that starts beyond the device's end or is shorter than one block, `DiscardFailed`, `ReadOnly`, `Interrupted`; read
 /// and journal errors.
-pub async fn trim(
+pub(crate) async fn trim(
     volume: &Volume,
     range: Range<u64>,
     min_bytes: u64,

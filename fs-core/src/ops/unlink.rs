@@ -20,7 +20,7 @@ use crate::volume::{Volume, one_link_less, touch};
 ///
 /// # Errors
 /// `NotFound`, `IsDirectory`, `NotPermitted`, `ReadOnly`; read and journal errors.
-pub async fn unlink(volume: &Volume, parent: InodeNo, name: &[u8]) -> Result<(), FsError> {
+pub(crate) async fn unlink(volume: &Volume, parent: InodeNo, name: &[u8]) -> Result<(), FsError> {
     remove(volume, parent, name, false).await
 }
 
@@ -28,7 +28,7 @@ pub async fn unlink(volume: &Volume, parent: InodeNo, name: &[u8]) -> Result<(),
 ///
 /// # Errors
 /// `NotFound`, `NotDirectory`, `NotEmpty`, `NotPermitted`, `ReadOnly`; read and journal errors.
-pub async fn rmdir(volume: &Volume, parent: InodeNo, name: &[u8]) -> Result<(), FsError> {
+pub(crate) async fn rmdir(volume: &Volume, parent: InodeNo, name: &[u8]) -> Result<(), FsError> {
     match name {
         b"." => Err(FsError::Invalid("cannot remove \".\"")),
         b".." => Err(FsError::NotEmpty),
@@ -91,7 +91,7 @@ async fn attempt(
 ///
 /// # Errors
 /// `Corrupt`; read errors.
-pub async fn drop_link(stage: &mut Stage<'_>, inode: &mut Dinode) -> Result<bool, FsError> {
+pub(crate) async fn drop_link(stage: &mut Stage<'_>, inode: &mut Dinode) -> Result<bool, FsError> {
     stage.set_owner(inode.ino);
     if inode.kind == FileKind::Directory {
         inode.nlink = 0;

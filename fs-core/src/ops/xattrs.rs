@@ -59,7 +59,7 @@ fn check_kind(dinode: &Dinode, namespace: Namespace) -> Result<(), FsError> {
 ///
 /// # Errors
 /// `NoAttribute`, `Unsupported`, `Invalid`, `OutOfRange`; read errors.
-pub async fn getxattr(volume: &Volume, ino: InodeNo, name: &[u8]) -> Result<Vec<u8>, FsError> {
+pub(crate) async fn getxattr(volume: &Volume, ino: InodeNo, name: &[u8]) -> Result<Vec<u8>, FsError> {
     let name = resolve(volume, name)?;
     let (_guard, dinode) = volume.lock_inode(ino, Mode::Shared).await?;
     match check_kind(&dinode, name.namespace) {
@@ -80,7 +80,7 @@ pub async fn getxattr(volume: &Volume, ino: InodeNo, name: &[u8]) -> Result<Vec<
 ///
 /// # Errors
 /// Read errors.
-pub async fn listxattr(volume: &Volume, ino: InodeNo, caller: Caller) -> Result<Vec<u8>, FsError> {
+pub(crate) async fn listxattr(volume: &Volume, ino: InodeNo, caller: Caller) -> Result<Vec<u8>, FsError> {
     let (_guard, dinode) = volume.lock_inode(ino, Mode::Shared).await?;
     prefetch::on_records_read(volume, &dinode).await;
     let mut names = Vec::new();
@@ -108,7 +108,7 @@ pub async fn listxattr(volume: &Volume, ino: InodeNo, caller: Caller) -> Result<
 /// entries; `OutOfRange` for a value that the volume's block size does not allow; `Denied` for a default ACL on
 /// anything but a directory; `Invalid`, `Unsupported`, `NotPermitted`, `ReadOnly`, `NoSpace`, `QuotaExceeded`; read and
 /// journal errors.
-pub async fn setxattr(
+pub(crate) async fn setxattr(
     volume: &Volume,
     ino: InodeNo,
     name: &[u8],
@@ -152,7 +152,7 @@ pub async fn setxattr(
 /// # Errors
 /// `NoAttribute`, except for a missing ACL; `Invalid`, `Unsupported`, `OutOfRange`, `NotPermitted`, `ReadOnly`; read
 /// and journal errors.
-pub async fn removexattr(volume: &Volume, ino: InodeNo, name: &[u8]) -> Result<(), FsError> {
+pub(crate) async fn removexattr(volume: &Volume, ino: InodeNo, name: &[u8]) -> Result<(), FsError> {
     volume.check_writable()?;
     let name = resolve(volume, name)?;
     let (_guard, mut dinode) = tree::lock_for_change(volume, ino).await?;

@@ -14,7 +14,7 @@ impl<'v> Stage<'v> {
     /// # Errors
     /// Before anything has changed: `QuotaExceeded`, `NoSpace` if the quota change file is full, device errors while
     /// log space is freed, `Withdrawn`.
-    pub async fn commit(mut self) -> Result<u64, FsError> {
+    pub(crate) async fn commit(mut self) -> Result<u64, FsError> {
         if self.volume().quotas.directories.known_serial().is_none() && self.changes_tagged() {
             directory::serial(self.volume(), false).await?;
         }

@@ -42,8 +42,9 @@ pub(crate) mod reservation;
 pub(crate) mod state;
 
 pub use certificate::request_recount;
-pub use record::{Quota, QuotaRecord};
-pub use state::Quotas;
+pub use record::Quota;
+pub(crate) use record::QuotaRecord;
+pub(crate) use state::Quotas;
 
 use crate::error::FsError;
 use crate::glock::service::{Mode as LockMode, Name};
@@ -82,7 +83,7 @@ pub(crate) async fn account(volume: &Volume, id: QuotaId, waits: bool) -> Result
 ///
 /// # Errors
 /// `Unsupported` without a quota file; read errors.
-pub async fn next(volume: &Volume, from: QuotaId) -> Result<Option<Quota>, FsError> {
+pub(crate) async fn next(volume: &Volume, from: QuotaId) -> Result<Option<Quota>, FsError> {
     let mut from = from;
     loop {
         let recorded = {
@@ -197,7 +198,7 @@ pub async fn set(volume: &Volume, id: QuotaId, change: &SetQuota) -> Result<Quot
 ///
 /// # Errors
 /// `ReadOnly`; device errors, `Corrupt`, `Withdrawn`.
-pub async fn sync(volume: &Volume) -> Result<(), FsError> {
+pub(crate) async fn sync(volume: &Volume) -> Result<(), FsError> {
     volume.check_writable()?;
     fold::fold(volume).await
 }

@@ -4,7 +4,7 @@ use crate::types::quota::QuotaId;
 
 /// A record of the quota file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct QuotaRecord {
+pub(crate) struct QuotaRecord {
     /// Hard limit, in blocks; zero: none.
     pub limit_blocks: u64,
     /// Warning limit, in blocks, above which the node logs a warning; zero: none.

@@ -63,7 +63,7 @@ impl Quotas {
 
     /// The quota mode of the mount.
     #[must_use]
-    pub const fn mode(&self) -> QuotaMode {
+    pub(crate) const fn mode(&self) -> QuotaMode {
         self.mode
     }
 

@@ -66,7 +66,7 @@ struct RawWait {
 
 impl PeerStats {
     /// The number of glocks that fit into a reply.
-    pub const WAITS_MAX: usize = 3;
+    pub(crate) const WAITS_MAX: usize = 3;
 
     pub(crate) fn encode(stats: &Stats, locks: &[ContendedLock]) -> Vec<u8> {
         let mut raw = RawStats {

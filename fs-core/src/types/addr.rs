@@ -30,7 +30,7 @@ pub struct InodeNo(NonZeroU64);
 
 impl InodeNo {
     /// The lowest number. It serves as a placeholder where no real inode is known.
-    pub const FIRST: Self = Self(NonZeroU64::MIN);
+    pub(crate) const FIRST: Self = Self(NonZeroU64::MIN);
 
     /// The inode at `block`; `None` for 0.
     #[must_use]

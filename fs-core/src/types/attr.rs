@@ -14,7 +14,7 @@ pub struct Timestamp {
 impl Timestamp {
     /// Milliseconds since 1970.
     #[must_use]
-    pub fn as_ms(self) -> i64 {
+    pub(crate) fn as_ms(self) -> i64 {
         self.sec.saturating_mul(1000).saturating_add(i64::from(self.nsec / 1_000_000))
     }
 }

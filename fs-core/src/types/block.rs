@@ -105,7 +105,7 @@ impl BlockState {
 
     /// Whether a block may go from this state to `next`. Any other transition is corruption or a bug.
     #[must_use]
-    pub const fn may_become(self, next: Self) -> bool {
+    pub(crate) const fn may_become(self, next: Self) -> bool {
         matches!(
             (self, next),
             (Self::Free, Self::Used | Self::Dinode | Self::Unlinked)

@@ -11,7 +11,7 @@ pub struct GrantSeq(u64);
 
 impl GrantSeq {
     /// The lowest number. Every cached block is valid for it, which suits data that no peer can change.
-    pub const START: Self = Self(0);
+    pub(crate) const START: Self = Self(0);
 }
 
 /// Counts the grants of a mount.
@@ -21,13 +21,13 @@ pub struct GrantCounter(AtomicU64);
 impl GrantCounter {
     /// The current number. A reader takes it before the read begins, so the data is at least that recent.
     #[must_use]
-    pub fn now(&self) -> GrantSeq {
+    pub(crate) fn now(&self) -> GrantSeq {
         GrantSeq(self.0.load(Ordering::SeqCst))
     }
 
     /// Returns the number for a new grant, which is greater than any that [`GrantCounter::now`] has returned.
     #[must_use]
-    pub fn next(&self) -> GrantSeq {
+    pub(crate) fn next(&self) -> GrantSeq {
         GrantSeq(self.0.fetch_add(1, Ordering::SeqCst) + 1)
     }
 }

@@ -150,7 +150,7 @@ impl Name {
 
     /// The journal ID, if this is a node glock.
     #[must_use]
-    pub fn as_node(self) -> Option<u32> {
+    pub(crate) fn as_node(self) -> Option<u32> {
         let number = self.number.checked_sub(NODE_NUMBER_BASE).filter(|_| self.kind == Kind::NonDisk)?;
         u32::try_from(number).ok()
     }

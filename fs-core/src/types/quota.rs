@@ -3,7 +3,7 @@
 /// The group whose record holds the header of directory quotas.
 pub const DIRECTORY_HEADER_ID: u32 = 0xfd1a_0000;
 /// The groups whose records serve as the accounts of directory quotas.
-pub const DIRECTORY_IDS: std::ops::Range<u32> = DIRECTORY_HEADER_ID + 1..DIRECTORY_HEADER_ID + 0x1_0000;
+pub(crate) const DIRECTORY_IDS: std::ops::Range<u32> = DIRECTORY_HEADER_ID + 1..DIRECTORY_HEADER_ID + 0x1_0000;
 
 /// The quota mode of a mount.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]

@@ -13,7 +13,7 @@ pub struct ReadData {
 impl ReadData {
     /// `len` bytes of `buf` from `start` on; both are clamped to the buffer.
     #[must_use]
-    pub fn new(buf: IoBuf, start: usize, len: usize) -> Self {
+    pub(crate) fn new(buf: IoBuf, start: usize, len: usize) -> Self {
         let start = start.min(buf.len());
         let len = len.min(buf.len() - start);
         Self { buf, start, len }

@@ -40,7 +40,7 @@ pub struct Current {
 impl Current {
     /// Starts with `times`.
     #[must_use]
-    pub const fn new(times: AccessTimes) -> Self {
+    pub(crate) const fn new(times: AccessTimes) -> Self {
         Self { files: AtomicU8::new(encode(times.files)), directories: AtomicU8::new(encode(times.directories)) }
     }
 
@@ -52,7 +52,7 @@ impl Current {
 
     /// The policy in effect for an inode.
     #[must_use]
-    pub fn policy(&self, is_directory: bool) -> AtimePolicy {
+    pub(crate) fn policy(&self, is_directory: bool) -> AtimePolicy {
         let encoded = if is_directory { &self.directories } else { &self.files };
         match encoded.load(Ordering::Relaxed) {
             NOATIME => AtimePolicy::Noatime,

@@ -11,7 +11,7 @@ impl PeerFreeTimeout {
     const MAX_MS: u64 = 500;
 
     /// Doubles the timeout, up to its maximum. The background task calls it once per commit interval.
-    pub fn recover(&self) {
+    pub(crate) fn recover(&self) {
         self.0.store((self.0.load(Ordering::Relaxed) * 2).clamp(1, Self::MAX_MS), Ordering::Relaxed);
     }
 

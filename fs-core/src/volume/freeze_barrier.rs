@@ -36,12 +36,12 @@ enum State {
 
 /// Allows changing the volume until it is dropped.
 #[derive(Debug)]
-pub struct ChangePermit<'a>(#[allow(dead_code)] RwLockReadGuard<'a, ()>); // Held, not read.
+pub(crate) struct ChangePermit<'a>(#[allow(dead_code)] RwLockReadGuard<'a, ()>); // Held, not read.
 
 /// Holds the barrier closed: earlier changes have ended, and no other begins. Dropping it without [`Closing::keep`]
 /// opens the barrier again.
 #[derive(Debug)]
-pub struct Closing<'a> {
+pub(crate) struct Closing<'a> {
     barrier: &'a FreezeBarrier,
     guard: Option<OwnedRwLockWriteGuard<()>>,
 }
@@ -51,7 +51,7 @@ impl FreezeBarrier {
     ///
     /// # Errors
     /// `Interrupted`.
-    pub async fn pass(&self) -> Result<ChangePermit<'_>, FsError> {
+    pub(crate) async fn pass(&self) -> Result<ChangePermit<'_>, FsError> {
         if tracing::enabled!(tracing::Level::DEBUG) && !matches!(*self.state.lock(), State::Open | State::OpenForGood) {
             tracing::debug!(reason = "the volume is frozen", "change waits");
         }
@@ -59,7 +59,7 @@ impl FreezeBarrier {
     }
 
     /// Returns a permit if that needs no waiting.
-    pub fn try_pass(&self) -> Option<ChangePermit<'_>> {
+    pub(crate) fn try_pass(&self) -> Option<ChangePermit<'_>> {
         self.permits.try_read().ok().map(ChangePermit)
     }
 
@@ -67,7 +67,7 @@ impl FreezeBarrier {
     ///
     /// # Errors
     /// `Frozen` if it is closed or being closed, `Unmounting` after [`FreezeBarrier::open_for_good`], `Interrupted`.
-    pub async fn close(&self) -> Result<Closing<'_>, FsError> {
+    pub(crate) async fn close(&self) -> Result<Closing<'_>, FsError> {
         {
             let mut state = self.state.lock();
             match *state {
@@ -82,12 +82,12 @@ impl FreezeBarrier {
     }
 
     /// Waits until all permits issued before the call have been dropped.
-    pub async fn wait_for_changes(&self) {
+    pub(crate) async fn wait_for_changes(&self) {
         drop(self.permits.write().await);
     }
 
     /// Opens the barrier after [`Closing::keep`]. Returns whether it did.
-    pub fn open(&self) -> bool {
+    pub(crate) fn open(&self) -> bool {
         let mut state = self.state.lock();
         if !matches!(*state, State::Closed(_)) {
             return false;
@@ -97,7 +97,7 @@ impl FreezeBarrier {
     }
 
     /// Opens the barrier and makes every later `close` fail, unless it is sealed.
-    pub fn open_for_good(&self) {
+    pub(crate) fn open_for_good(&self) {
         let mut state = self.state.lock();
         if !matches!(*state, State::Sealed(_)) {
             *state = State::OpenForGood;
@@ -116,7 +116,7 @@ impl FreezeBarrier {
 
     /// Whether the volume is about to be unmounted.
     #[must_use]
-    pub fn is_open_for_good(&self) -> bool {
+    pub(crate) fn is_open_for_good(&self) -> bool {
         matches!(*self.state.lock(), State::OpenForGood)
     }
 
@@ -126,7 +126,7 @@ impl FreezeBarrier {
 
     /// Whether the barrier is closed or sealed.
     #[must_use]
-    pub fn is_closed(&self) -> bool {
+    pub(crate) fn is_closed(&self) -> bool {
         matches!(*self.state.lock(), State::Closed(_) | State::Sealed(_))
     }
 }
@@ -136,7 +136,7 @@ impl Closing<'_> {
     ///
     /// # Errors
     /// `Unmounting` if [`FreezeBarrier::open_for_good`] was called meanwhile.
-    pub fn keep(mut self) -> Result<(), FsError> {
+    pub(crate) fn keep(mut self) -> Result<(), FsError> {
         let mut state = self.barrier.state.lock();
         match (&*state, self.guard.take()) {
             (State::Closing, Some(guard)) => *state = State::Closed(guard),

@@ -23,7 +23,7 @@ const ALL: u16 = 7;
 
 /// The user or group to which an ACL entry applies: its tag and qualifier.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum AclSubject {
+pub(crate) enum AclSubject {
     /// The file's owner.
     Owner,
     /// The user with this UID.
@@ -92,7 +92,7 @@ pub struct Acl {
 
 /// The largest number of entries in an ACL, as in kernel GFS2.
 #[must_use]
-pub const fn entries_max(size: BlockSize) -> usize {
+pub(crate) const fn entries_max(size: BlockSize) -> usize {
     (300 << size.shift()) >> BlockSize::MAX.shift()
 }
 
@@ -139,7 +139,7 @@ impl Acl {
 
     /// Encodes the ACL.
     #[must_use]
-    pub fn to_bytes(&self) -> Vec<u8> {
+    pub(crate) fn to_bytes(&self) -> Vec<u8> {
         let mut bytes = VERSION.to_le_bytes().to_vec();
         for AclEntry { subject, permissions } in &self.entries {
             let (tag, id) = subject.tag();
@@ -152,13 +152,13 @@ impl Acl {
 
     /// The number of entries.
     #[must_use]
-    pub fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.entries.len()
     }
 
     /// Always false, because a valid ACL has at least three entries.
     #[must_use]
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.entries.is_empty()
     }
 
@@ -173,14 +173,14 @@ impl Acl {
 
     /// The nine permission bits that correspond to the ACL.
     #[must_use]
-    pub fn mode(&self) -> u32 {
+    pub(crate) fn mode(&self) -> u32 {
         let bits = |subject| self.permissions(subject).unwrap_or(0);
         bits(AclSubject::Owner) << 6 | bits(self.group_class()) << 3 | bits(AclSubject::Other)
     }
 
     /// Whether the nine permission bits express the whole ACL.
     #[must_use]
-    pub fn is_mode(&self) -> bool {
+    pub(crate) fn is_mode(&self) -> bool {
         self.entries.len() == 3
     }
 
@@ -200,14 +200,14 @@ impl Acl {
 
     /// Updates the ACL after a change of the nine permission bits (acl(5), "Correspondence between ACL entries and file
     /// permission bits").
-    pub fn set_mode(&mut self, mode: u32) {
+    pub(crate) fn set_mode(&mut self, mode: u32) {
         self.apply_mode(mode, false);
     }
 
     /// The access ACL of an inode that is created with `mode` in a directory with this default ACL. Its [`Acl::mode`]
     /// gives the inode's permission bits (acl(5), "Object creation and default ACLs").
     #[must_use]
-    pub fn inherited(&self, mode: u32) -> Self {
+    pub(crate) fn inherited(&self, mode: u32) -> Self {
         let mut acl = self.clone();
         acl.apply_mode(mode, true);
         acl

@@ -99,7 +99,7 @@ async fn check_reusable(stage: &Stage<'_>, dinode: &Dinode, blocks: &[BlockAddr]
 ///
 /// # Errors
 /// `Corrupt`; read errors.
-pub async fn remove(stage: &mut Stage<'_>, dinode: &mut Dinode, name: XattrName<'_>) -> Result<bool, FsError> {
+pub(crate) async fn remove(stage: &mut Stage<'_>, dinode: &mut Dinode, name: XattrName<'_>) -> Result<bool, FsError> {
     let Some((record, blocks)) = remove_record(stage, dinode, name).await? else { return Ok(false) };
     stage.note_attribute_change(dinode.ino);
     for addr in blocks {

@@ -28,7 +28,7 @@ fn is_full(stage: &Stage<'_>) -> bool {
 ///
 /// # Errors
 /// `Corrupt`; device errors.
-pub async fn free_all(volume: &Volume, ino: InodeNo) -> Result<(), FsError> {
+pub(crate) async fn free_all(volume: &Volume, ino: InodeNo) -> Result<(), FsError> {
     let steps = InterruptibleSteps::begin();
     loop {
         let mut stage = Stage::new(volume, ino);

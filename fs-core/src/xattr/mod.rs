@@ -36,7 +36,7 @@ pub struct XattrName<'a> {
 
 /// The record of an attribute that [`find`] has found.
 #[derive(Debug)]
-pub struct XattrLocation {
+pub(crate) struct XattrLocation {
     /// The block of its record.
     pub block: BlockAddr,
     image: BlockImage,
@@ -47,13 +47,13 @@ pub struct XattrLocation {
 impl XattrLocation {
     /// Blocks of the value, if it has blocks of its own.
     #[must_use]
-    pub fn blocks(&self) -> Vec<BlockAddr> {
+    pub(crate) fn blocks(&self) -> Vec<BlockAddr> {
         self.records.get(self.index).map(|record| record.blocks(&self.image)).unwrap_or_default()
     }
 
     /// Length of the value, in bytes.
     #[must_use]
-    pub fn value_bytes(&self) -> usize {
+    pub(crate) fn value_bytes(&self) -> usize {
         self.records.get(self.index).map_or(0, |record| record.value_bytes)
     }
 }
@@ -73,7 +73,7 @@ pub(crate) async fn record_blocks(blocks: &impl Blocks, dinode: &Dinode) -> Resu
 ///
 /// # Errors
 /// `Corrupt`; read errors.
-pub async fn find(
+pub(crate) async fn find(
     blocks: &impl Blocks,
     dinode: &Dinode,
     format: u32,
@@ -95,7 +95,7 @@ pub async fn find(
 ///
 /// # Errors
 /// `Corrupt`; read errors.
-pub async fn value(blocks: &impl Blocks, found: &XattrLocation) -> Result<Vec<u8>, FsError> {
+pub(crate) async fn value(blocks: &impl Blocks, found: &XattrLocation) -> Result<Vec<u8>, FsError> {
     let Some(record) = found.records.get(found.index) else { return Ok(Vec::new()) };
     if let Some(value) = record.value(&found.image) {
         return Ok(value.to_vec());
@@ -113,7 +113,7 @@ pub async fn value(blocks: &impl Blocks, found: &XattrLocation) -> Result<Vec<u8
 ///
 /// # Errors
 /// `Corrupt`; read errors.
-pub async fn list(
+pub(crate) async fn list(
     blocks: &impl Blocks,
     dinode: &Dinode,
     format: u32,

@@ -52,7 +52,7 @@ pub struct Identity {
 impl Identity {
     /// Whether the superblock has its magic number. Without it, the device may have been reformatted.
     #[must_use]
-    pub fn has_signature(&self) -> bool {
+    pub(crate) fn has_signature(&self) -> bool {
         self.raw.is_some_and(|raw| raw.meta.magic.get() == meta::MAGIC)
     }
 

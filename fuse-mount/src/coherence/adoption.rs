@@ -23,7 +23,7 @@ const EXPIRY_SLACK: Duration = Duration::from_millis(250);
 
 impl Coherence {
     /// Starts to use the connection's ledger. Called before the first request.
-    pub fn record_in(&self, ledger: &Arc<Ledger>) {
+    pub(crate) fn record_in(&self, ledger: &Arc<Ledger>) {
         self.opens.store(Tracker::first_handle(ledger) >> KIND_BITS, Ordering::Relaxed);
         ledger.set(HeaderField::OmitsOpens, self.omits_opens.into());
         match &self.policy {
@@ -37,7 +37,7 @@ impl Coherence {
     }
 
     /// Called when this daemon has left the connection to the next one.
-    pub fn on_handover(&self) {
+    pub(crate) fn on_handover(&self) {
         if let Some(cache) = self.shared() {
             cache.table.lock().close_store();
             cache.is_handed_over.send_replace(true);
@@ -56,7 +56,7 @@ impl Coherence {
     }
 
     /// Verifies an inherited inode, takes one reference to it, and treats the kernel's cached copy as stale.
-    pub async fn adopt(
+    pub(crate) async fn adopt(
         &self,
         requester: &Requester,
         ino: InodeNo,

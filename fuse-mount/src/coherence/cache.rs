@@ -72,7 +72,7 @@ impl std::fmt::Debug for KernelCache {
 }
 
 impl KernelCache {
-    pub fn new(clock: Arc<dyn Clock>) -> Self {
+    pub(crate) fn new(clock: Arc<dyn Clock>) -> Self {
         Self {
             env: clock.env(),
             clock,
@@ -103,7 +103,7 @@ impl KernelCache {
         CacheTime::from_micros(self.clock.now().0)
     }
 
-    pub fn node_of(&self, number: u64) -> FuseNodeId {
+    pub(crate) fn node_of(&self, number: u64) -> FuseNodeId {
         if self.connection.get().is_some_and(|(_, root, _)| *root == number) {
             FuseNodeId::ROOT
         } else {

@@ -73,7 +73,7 @@ impl CacheTable {
 
 impl KernelCache {
     /// Begins to demote an inode's glock: to shared if `keeps_shared`, and otherwise to unlocked.
-    pub fn demote(self: &Arc<Self>, number: u64, keeps_shared: bool) -> Demotion<'_> {
+    pub(crate) fn demote(self: &Arc<Self>, number: u64, keeps_shared: bool) -> Demotion<'_> {
         let node = self.node_of(number);
         if !keeps_shared {
             self.table.lock().begin_demotion(node, self.now());
@@ -85,7 +85,7 @@ impl KernelCache {
 
     /// Called when the FUSE session has ended. Returns when the kernel serves nothing from its caches, so that the
     /// glocks can be unlocked.
-    pub async fn drain(self: &Arc<Self>) {
+    pub(crate) async fn drain(self: &Arc<Self>) {
         drop(self.invalidate_open_files().await);
         if self.kernel().is_some_and(Kernel::is_aborted_and_mounted) {
             self.invalidate_all_attributes();
@@ -105,7 +105,7 @@ impl KernelCache {
 
 /// A demotion of an inode's glock. In a demotion to unlocked, no reply gets a timeout for the inode until this is
 /// dropped.
-pub struct Demotion<'a> {
+pub(crate) struct Demotion<'a> {
     cache: &'a Arc<KernelCache>,
     node: FuseNodeId,
     keeps_shared: bool,
@@ -114,7 +114,7 @@ pub struct Demotion<'a> {
 
 impl Demotion<'_> {
     /// Invalidates attributes and pages while local operations still run, since the kernel may wait for one.
-    pub async fn invalidate(&self) {
+    pub(crate) async fn invalidate(&self) {
         let pages = async {
             if !mutant!(KeepPages) {
                 self.pages.invalidate().await;
@@ -125,7 +125,7 @@ impl Demotion<'_> {
 
     /// Called while no operation holds the glock. Returns false if the kernel has cached pages again, so that
     /// `invalidate` must be repeated.
-    pub fn complete(&self) -> bool {
+    pub(crate) fn complete(&self) -> bool {
         if !self.pages.is_complete() && !mutant!(KeepPages) {
             return false;
         }

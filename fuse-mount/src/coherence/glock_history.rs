@@ -10,7 +10,7 @@ pub(super) const CONTENDED: Duration = Duration::from_secs(5);
 /// A logical time that orders demotions and local changes. A request takes a ticket before it reads the filesystem. Its
 /// reply may be cached only if the glock was not demoted to unlocked after that ticket.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Ticket(pub(super) u64);
+pub(crate) struct Ticket(pub(super) u64);
 
 /// The recent demotions of an inode's glock.
 #[derive(Debug, Default)]

@@ -108,7 +108,7 @@ pub struct MountProbe {
 
 /// The receiver of a reply with a smaller size.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Shrinker {
+pub(crate) enum Shrinker {
     Thread(u32),
     /// The number of a probe. Its thread goes on to serve others.
     Probe(u64),

@@ -56,8 +56,9 @@ pub use cache::{CacheMode, KernelCache};
 use fs_core::fs::Fs;
 use fuse::{FuseNodeId, Requester};
 use kernel::Kernel;
-pub use linux::{InodeAddress, Linux, Uptime, execute_probe, open_inode};
-pub use pages::ALL;
+pub use linux::{InodeAddress, execute_probe, open_inode};
+pub(crate) use linux::{Linux, Uptime};
+pub(crate) use pages::ALL;
 use parking_lot::Mutex;
 pub use timeouts::TIMEOUT_MAX;
 use unshared::Unshared;
@@ -87,7 +88,7 @@ pub struct Coherence {
 
 impl Coherence {
     /// `cache` is present if this node is a cluster member.
-    pub fn new(fs: Arc<Fs>, mode: CacheMode, cache: Option<Arc<KernelCache>>) -> Self {
+    pub(crate) fn new(fs: Arc<Fs>, mode: CacheMode, cache: Option<Arc<KernelCache>>) -> Self {
         let unshared = || CachePolicy::Unshared(Unshared::new(mode));
         let policy = cache.filter(|_| mode.is_shared()).map_or_else(unshared, CachePolicy::Shared);
         Self {
@@ -113,7 +114,7 @@ impl Coherence {
     }
 
     /// Called before the first request.
-    pub fn connect(&self, kernel: Arc<dyn Kernel>) {
+    pub(crate) fn connect(&self, kernel: Arc<dyn Kernel>) {
         self.fs.check_credentials(Box::new(credentials::RequesterCredentials(self.shared().cloned())));
         if let Some(cache) = self.shared() {
             cache.table.lock().dentries.set_records_max(self.fs.inode_budget().saturating_mul(3) / 2);
@@ -124,7 +125,7 @@ impl Coherence {
     }
 
     /// Lets the kernel open files without sending OPEN, if it may cache them. Call this before any other method.
-    pub fn omit_opens(&mut self) {
+    pub(crate) fn omit_opens(&mut self) {
         self.omits_opens = self.mode == CacheMode::Cached;
         if let Some(cache) = self.shared() {
             cache.table.lock().omits_opens = self.omits_opens;
@@ -132,19 +133,19 @@ impl Coherence {
     }
 
     /// Invalidates the attributes of `node`, after a request has changed them in a way that the kernel does not expect.
-    pub fn invalidate_attributes(&self, node: FuseNodeId) {
+    pub(crate) fn invalidate_attributes(&self, node: FuseNodeId) {
         if let Some(kernel) = self.kernel.get() {
             kernel.invalidate_attributes(node);
         }
     }
 
     /// Whether descriptors with `O_DIRECT` write in parallel.
-    pub fn has_parallel_writes(&self) -> bool {
+    pub(crate) fn has_parallel_writes(&self) -> bool {
         self.shared().is_some() && self.kernel.get().is_some_and(|kernel| kernel.protocol().has_parallel_writes())
     }
 
     /// Whether the running request comes from the daemon's own probe.
-    pub fn serves_probe(&self, requester: &Requester) -> bool {
+    pub(crate) fn serves_probe(&self, requester: &Requester) -> bool {
         self.shared().is_some_and(|cache| cache.serves_probe(requester))
     }
 }

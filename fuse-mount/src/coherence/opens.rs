@@ -18,7 +18,7 @@ impl Coherence {
     }
 
     /// Serves OPEN. The reply waits until the kernel has the file's current size, mode and owner.
-    pub async fn open(
+    pub(crate) async fn open(
         &self,
         requester: &Requester,
         ino: InodeNo,
@@ -43,7 +43,7 @@ impl Coherence {
 
     /// Opens, for a CREATE, a file that a peer has created since the kernel's lookup. The reply sets the size, so no
     /// barrier is needed.
-    pub async fn open_existing(
+    pub(crate) async fn open_existing(
         &self,
         requester: &Requester,
         found: &Attr,
@@ -95,7 +95,7 @@ impl Coherence {
     }
 
     /// Opens the file that CREATE or TMPFILE has just made.
-    pub async fn open_new(
+    pub(crate) async fn open_new(
         &self,
         requester: &Requester,
         node: FuseNodeId,
@@ -186,7 +186,7 @@ impl Coherence {
     }
 
     /// Serves RELEASE and RELEASEDIR.
-    pub fn close(&self, node: FuseNodeId, handle: u64) {
+    pub(crate) fn close(&self, node: FuseNodeId, handle: u64) {
         let cache = match &self.policy {
             CachePolicy::Unshared(unshared) => return unshared.close(node, handle),
             CachePolicy::Shared(cache) => cache,

@@ -49,7 +49,7 @@ impl KernelCache {
 impl Coherence {
     /// The current logical time. A request takes it before it reads the filesystem, so that a later demotion denies its
     /// reply a timeout.
-    pub fn ticket(&self) -> Ticket {
+    pub(crate) fn ticket(&self) -> Ticket {
         self.shared().map_or_else(Ticket::default, |cache| cache.table.lock().clock)
     }
 
@@ -124,7 +124,7 @@ impl Coherence {
     }
 
     /// Serves FORGET.
-    pub fn forget(&self, node: FuseNodeId, count: u64) {
+    pub(crate) fn forget(&self, node: FuseNodeId, count: u64) {
         // The kernel never returns its first reference to the root.
         let Some(ino) = InodeNo::new(node.0).filter(|_| node != FuseNodeId::ROOT) else { return };
         match &self.policy {
@@ -135,7 +135,12 @@ impl Coherence {
     }
 
     /// Serves GETATTR.
-    pub async fn getattr(&self, requester: &Requester, node: FuseNodeId, ino: InodeNo) -> Result<Attributes, Errno> {
+    pub(crate) async fn getattr(
+        &self,
+        requester: &Requester,
+        node: FuseNodeId,
+        ino: InodeNo,
+    ) -> Result<Attributes, Errno> {
         let Some(cache) = self.shared() else {
             return Ok(Attributes { attr: self.fs.getattr(ino).await?, valid: self.plain_timeout() });
         };
@@ -177,7 +182,7 @@ impl Coherence {
     }
 
     /// Begins a LOOKUP, and returns its ticket and start time.
-    pub async fn begin_lookup(&self) -> (Ticket, CacheTime) {
+    pub(crate) async fn begin_lookup(&self) -> (Ticket, CacheTime) {
         if let Some(cache) = self.shared() {
             cache.await_relocations().await;
         }
@@ -185,7 +190,7 @@ impl Coherence {
     }
 
     /// Builds the reply to a LOOKUP that has found an inode. It consumes the reference to the inode, even if it fails.
-    pub async fn lookup_reply(
+    pub(crate) async fn lookup_reply(
         &self,
         requester: &Requester,
         name: DentryKey<'_>,
@@ -220,7 +225,7 @@ impl Coherence {
     }
 
     /// Builds the reply to a LOOKUP that has found nothing.
-    pub fn negative_reply(&self, requester: &Requester, name: DentryKey<'_>, ticket: Ticket) -> LookupResult {
+    pub(crate) fn negative_reply(&self, requester: &Requester, name: DentryKey<'_>, ticket: Ticket) -> LookupResult {
         if let Some(cache) = self.shared() {
             cache.table.lock().note_missing(requester.thread, name, cache.now());
         }
@@ -228,7 +233,13 @@ impl Coherence {
     }
 
     /// Builds the reply for a new inode.
-    pub async fn create_reply(&self, requester: &Requester, name: DentryKey<'_>, attr: Attr, ticket: Ticket) -> Entry {
+    pub(crate) async fn create_reply(
+        &self,
+        requester: &Requester,
+        name: DentryKey<'_>,
+        attr: Attr,
+        ticket: Ticket,
+    ) -> Entry {
         let entry = self.entry(requester, attr, ticket, SHORT);
         if let Some(cache) = self.shared() {
             cache.note_created(requester, entry.node, &attr);
@@ -238,13 +249,13 @@ impl Coherence {
     }
 
     /// Await this for each inode of a READDIRPLUS, before the first call of [`Coherence::add_readdirplus_entry`].
-    pub async fn prepare_readdirplus_entry(&self, attr: &Attr) {
+    pub(crate) async fn prepare_readdirplus_entry(&self, attr: &Attr) {
         // This fails only if the requester was killed, which then gets no reply.
         self.await_tail(self.node_of(attr.ino)).await.ok();
     }
 
     /// Passes one entry of a READDIRPLUS to `add`, and returns its result. It consumes the reference to the inode.
-    pub fn add_readdirplus_entry(
+    pub(crate) fn add_readdirplus_entry(
         &self,
         requester: &Requester,
         parent: FuseNodeId,

@@ -145,7 +145,7 @@ fn refusal_errno(reason: Refusal) -> Errno {
 }
 
 impl FileLocks {
-    pub fn new(member: Member, gate: Arc<Gate>, clock: Arc<dyn Clock>) -> Arc<Self> {
+    pub(crate) fn new(member: Member, gate: Arc<Gate>, clock: Arc<dyn Clock>) -> Arc<Self> {
         let releases = Releases::new(member.clone(), Arc::clone(&clock));
         let grace = Grace::new(member.clone(), Arc::clone(&clock));
         Arc::new_cyclic(|this| Self {
@@ -165,13 +165,13 @@ impl FileLocks {
         })
     }
 
-    pub fn connect(&self, kernel: Arc<dyn Kernel>, fs: &Arc<Fs>) {
+    pub(crate) fn connect(&self, kernel: Arc<dyn Kernel>, fs: &Arc<Fs>) {
         self.fs.set(Arc::downgrade(fs)).ok();
         self.releases.kernel.set(kernel).ok();
     }
 
     /// Handles an event of the lock manager. Returns true if no other part of the node needs to see it.
-    pub fn on_event(self: &Arc<Self>, event: &Output) -> bool {
+    pub(crate) fn on_event(self: &Arc<Self>, event: &Output) -> bool {
         match *event {
             Output::GlimpseCallback { requester, glimpse, lock }
                 if self.beacons.lock().values().any(|it| it.get() == Some(&lock)) =>
@@ -219,7 +219,7 @@ impl FileLocks {
     }
 
     /// Drops all state after this node has lost its locks. Waiting requests fail.
-    pub fn end(&self) {
+    pub(crate) fn end(&self) {
         self.grace.close();
         let files = std::mem::take(&mut *self.table.lock());
         let replies = std::mem::take(&mut *self.replies.lock());
@@ -228,13 +228,13 @@ impl FileLocks {
 
     /// Whether a local program may hold or request a lock on the file. This can stay true after an unlock or an
     /// F_GETLK, until the file is closed.
-    pub fn has_lock(&self, file: FuseNodeId) -> bool {
+    pub(crate) fn has_lock(&self, file: FuseNodeId) -> bool {
         let table = self.table.lock();
         table.files.get(&file.0).is_some_and(|entry| !table.cached.contains_key(&file) || entry.has_owners())
     }
 
     /// The locks that local programs hold or wait for, and the ranges of peers on the files that this node masters.
-    pub fn list(&self) -> Vec<FileLock> {
+    pub(crate) fn list(&self) -> Vec<FileLock> {
         self.collect(true)
     }
 
@@ -351,7 +351,7 @@ impl FileLocks {
     }
 
     /// Serves GETLK: returns a conflicting lock, if there is one.
-    pub async fn get(&self, file: FuseNodeId, lock: AdvisoryLock) -> Result<Option<AdvisoryLock>, Errno> {
+    pub(crate) async fn get(&self, file: FuseNodeId, lock: AdvisoryLock) -> Result<Option<AdvisoryLock>, Errno> {
         let entry = Arc::clone(self.table.lock().files.entry(file.0).or_default());
         let limits = WaitLimits::of_process(&self.clock, file, None);
         let answer = limits.enforce(self.test_after_releases(file, &entry, lock)).await?;
@@ -376,7 +376,7 @@ impl FileLocks {
     }
 
     /// Releases all ranges of `owner` on the file, because the process has closed a descriptor of it.
-    pub async fn on_close(&self, file: FuseNodeId, owner: u64) {
+    pub(crate) async fn on_close(&self, file: FuseNodeId, owner: u64) {
         let Some(entry) = self.table.lock().files.get(&file.0).cloned() else { return };
         if self.close_ranges(file, &entry, owner) {
             self.await_range_unlocks(file, owner).await;
@@ -387,7 +387,7 @@ impl FileLocks {
     }
 
     /// Releases all locks at an unmount. The kernel does not wait for the daemon to process the last RELEASE requests.
-    pub fn release_all(&self) {
+    pub(crate) fn release_all(&self) {
         self.grace.close();
         self.release_turns();
         let beacons = std::mem::take(&mut *self.beacons.lock());

@@ -253,7 +253,7 @@ impl FileLocks {
         futures_util::stream::iter(cached).for_each_concurrent(CACHED_MAX, release).await;
     }
 
-    pub fn release_cached_later(&self) {
+    pub(crate) fn release_cached_later(&self) {
         if let Some(this) = self.this.upgrade() {
             self.clock.spawn(async move { this.release_cached().await });
         }

@@ -71,7 +71,7 @@ impl Handlers {
     }
 
     /// READLINK.
-    pub async fn readlink(&self, node: FuseNodeId) -> Result<Vec<u8>, Errno> {
+    pub(crate) async fn readlink(&self, node: FuseNodeId) -> Result<Vec<u8>, Errno> {
         self.fs.readlink(self.inode(node)?).await.map_err(to_errno)
     }
 }

@@ -10,7 +10,7 @@ use crate::coherence::ALL;
 #[allow(clippy::missing_errors_doc)] // Each returns the errno of the failed operation.
 impl Handlers {
     /// OPEN.
-    pub async fn open(
+    pub(crate) async fn open(
         &self,
         requester: &Requester,
         node: FuseNodeId,
@@ -60,14 +60,14 @@ impl Handlers {
     }
 
     /// FSYNC and FSYNCDIR.
-    pub async fn fsync(&self, node: FuseNodeId) -> Result<(), Errno> {
+    pub(crate) async fn fsync(&self, node: FuseNodeId) -> Result<(), Errno> {
         let _lock = self.coherence.hold_inode_lock(node);
         self.coherence.await_tail(node).await?;
         self.fs.fsync(self.inode(node)?).await.map_err(to_errno)
     }
 
     /// FSYNC for fdatasync(2).
-    pub async fn fdatasync(&self, node: FuseNodeId) -> Result<(), Errno> {
+    pub(crate) async fn fdatasync(&self, node: FuseNodeId) -> Result<(), Errno> {
         if self.coherence.has_writeback(node) {
             return self.fsync(node).await;
         }
@@ -77,7 +77,7 @@ impl Handlers {
     }
 
     /// SYNCFS.
-    pub async fn syncfs(&self) -> Result<(), Errno> {
+    pub(crate) async fn syncfs(&self) -> Result<(), Errno> {
         self.coherence.write_back_all_mappings().await;
         self.fs.sync().await.map_err(to_errno)
     }

@@ -56,7 +56,7 @@ impl Handlers {
     }
 
     /// MKNOD.
-    pub async fn mknod(
+    pub(crate) async fn mknod(
         &self,
         requester: &Requester,
         parent: FuseNodeId,
@@ -125,7 +125,7 @@ impl Handlers {
     }
 
     /// TMPFILE. Creates an unlinked regular file, and opens it.
-    pub async fn tmpfile(
+    pub(crate) async fn tmpfile(
         &self,
         requester: &Requester,
         parent: FuseNodeId,
@@ -167,7 +167,7 @@ impl Handlers {
     }
 
     /// LINK.
-    pub async fn link(
+    pub(crate) async fn link(
         &self,
         requester: &Requester,
         node: FuseNodeId,
@@ -192,7 +192,7 @@ impl Handlers {
     }
 
     /// RMDIR.
-    pub async fn rmdir(&self, requester: &Requester, parent: FuseNodeId, name: &[u8]) -> Result<(), Errno> {
+    pub(crate) async fn rmdir(&self, requester: &Requester, parent: FuseNodeId, name: &[u8]) -> Result<(), Errno> {
         let change = self.coherence.begin_change(requester, [(parent, name)]);
         self.fs.rmdir(self.inode(parent)?, name).await.map_err(to_errno)?;
         change.removed_directory();

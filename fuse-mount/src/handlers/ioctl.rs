@@ -7,7 +7,7 @@ use super::{Handlers, to_errno};
 #[allow(clippy::missing_errors_doc)] // Each returns the errno of the failed operation.
 impl Handlers {
     /// IOCTL.
-    pub async fn ioctl(
+    pub(crate) async fn ioctl(
         &self,
         node: FuseNodeId,
         request: Ioctl,

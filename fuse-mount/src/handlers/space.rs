@@ -14,7 +14,7 @@ const SHARED_COPY_MAX_BYTES: u64 = 64 << 20;
 impl Handlers {
     /// FALLOCATE.
     #[allow(clippy::too_many_arguments)] // Those of the request.
-    pub async fn fallocate(
+    pub(crate) async fn fallocate(
         &self,
         requester: &Requester,
         node: FuseNodeId,
@@ -36,7 +36,7 @@ impl Handlers {
     }
 
     /// COPY_FILE_RANGE. `source` and `target` are each an inode and an offset. Returns the number of bytes copied.
-    pub async fn copy_file_range(
+    pub(crate) async fn copy_file_range(
         &self,
         requester: &Requester,
         source: (FuseNodeId, u64),

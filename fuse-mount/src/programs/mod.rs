@@ -36,13 +36,13 @@ pub enum ProgramId {
 
 impl ProgramId {
     /// The placeholder for all kernel threads. No real PID is that high.
-    pub const KERNEL: Self = Self::Process((1 << 22) + 1);
+    pub(crate) const KERNEL: Self = Self::Process((1 << 22) + 1);
     /// The placeholder for the processes that `/proc` does not show.
     pub const INVISIBLE: Self = Self::Process((1 << 22) + 2);
     /// The placeholder for every program of the node.
     pub const ALL: Self = Self::Process((1 << 22) + 3);
 
-    pub const fn is_placeholder(self) -> bool {
+    pub(crate) const fn is_placeholder(self) -> bool {
         matches!(self, Self::KERNEL | Self::INVISIBLE | Self::ALL)
     }
 }
@@ -67,14 +67,14 @@ impl Author {
 }
 
 /// A process and its ancestors, up to but excluding init or this daemon.
-pub struct Ancestry {
+pub(crate) struct Ancestry {
     pub processes: Vec<ProcessInfo>,
     /// The process is this daemon or descends from it.
     is_service: bool,
 }
 
 impl Ancestry {
-    pub fn of(thread: u32, process_info: impl Fn(u32) -> Option<ProcessInfo>) -> Self {
+    pub(crate) fn of(thread: u32, process_info: impl Fn(u32) -> Option<ProcessInfo>) -> Self {
         // The control groups of init and of this daemon never become empty, so they identify no program.
         let shared_groups = [INIT, std::process::id()].map(|pid| process_info(pid).and_then(|it| it.group));
         let mut processes = Vec::new();
@@ -92,7 +92,7 @@ impl Ancestry {
     }
 
     /// The IDs of the process's own program.
-    pub fn program(&self) -> Vec<ProgramId> {
+    pub(crate) fn program(&self) -> Vec<ProgramId> {
         let mut ids = match self.processes.first() {
             None => vec![ProgramId::INVISIBLE],
             Some(first) if first.group.is_some() => ids_of(first).to_vec(),
@@ -105,7 +105,7 @@ impl Ancestry {
 
     /// Whether the process or one of its ancestors has an ID that satisfies `predicate`. Always false for the daemon's
     /// own descendants.
-    pub fn has(&self, predicate: impl Fn(&ProgramId) -> bool) -> bool {
+    pub(crate) fn has(&self, predicate: impl Fn(&ProgramId) -> bool) -> bool {
         !self.is_service && self.processes.iter().flat_map(ids_of).any(|id| predicate(&id))
     }
 }
@@ -122,10 +122,10 @@ fn ids_of(process: &ProcessInfo) -> [ProgramId; 2] {
 
 /// A cache of facts about threads, each kept for at most [`THREADS_VALID`].
 #[derive(Debug, Default)]
-pub struct ThreadCache<T>(Mutex<(Duration, HashMap<u32, T>)>);
+pub(crate) struct ThreadCache<T>(Mutex<(Duration, HashMap<u32, T>)>);
 
 impl<T: Clone> ThreadCache<T> {
-    pub fn get(&self, thread: u32, now: Duration) -> Option<T> {
+    pub(crate) fn get(&self, thread: u32, now: Duration) -> Option<T> {
         let (since, known) = &mut *self.0.lock();
         if now > *since + THREADS_VALID {
             *since = now;
@@ -134,7 +134,7 @@ impl<T: Clone> ThreadCache<T> {
         known.get(&thread).cloned()
     }
 
-    pub fn insert(&self, thread: u32, fact: T) {
+    pub(crate) fn insert(&self, thread: u32, fact: T) {
         self.0.lock().1.insert(thread, fact);
     }
 
@@ -149,13 +149,13 @@ impl<T: Clone> ThreadCache<T> {
 
 /// Identifies the authors of requests.
 #[derive(Debug, Default)]
-pub struct Authors {
+pub(crate) struct Authors {
     authors: ThreadCache<Author>,
     processes: ThreadCache<Option<ProcessInfo>>,
 }
 
 impl Authors {
-    pub fn of(&self, processes: &dyn ProcessTable, thread: u32, now: Duration) -> Author {
+    pub(crate) fn of(&self, processes: &dyn ProcessTable, thread: u32, now: Duration) -> Author {
         self.authors.get_or(thread, now, || {
             if thread != 0 && processes.is_own(thread) {
                 return Author::default();

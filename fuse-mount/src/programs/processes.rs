@@ -54,7 +54,7 @@ pub trait ProcessTable: std::fmt::Debug + Send + Sync {
 }
 
 #[derive(Debug)]
-pub struct Proc(pub tokio::runtime::Handle);
+pub(crate) struct Proc(pub tokio::runtime::Handle);
 
 impl ProcessTable for Proc {
     fn all(&self) -> Vec<u32> {

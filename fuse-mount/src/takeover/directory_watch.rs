@@ -27,7 +27,7 @@ impl OpenStyle {
     /// No other program opens a directory like this.
     pub const KEEPER_FLAGS: u32 = (libc::O_DIRECTORY | libc::O_APPEND | libc::O_DSYNC).cast_unsigned();
 
-    pub const fn of(flags: u32) -> Self {
+    pub(crate) const fn of(flags: u32) -> Self {
         if flags & Self::KEEPER_FLAGS == Self::KEEPER_FLAGS {
             Self::Keeper
         } else if flags.cast_signed() & libc::O_DIRECTORY == 0 {

@@ -22,10 +22,10 @@ mod suspects;
 mod tracker;
 
 pub use directory_watch::{DirectoryWatch, InheritedDirectory, OpenDirectory, OpenStyle, TurnAnswer, TurnRequest};
-pub use ledger::{DentryStore, HeaderField, Ledger, StoredDentry};
-pub use service::{
-    DIRECTORY_LOCK, GrantedLock, InheritedInode, PeerLosses, Rewrite, SurvivorLocks, SyncCheck, TrackedService,
-    TrackerHost, UnsyncedState,
-};
+pub(crate) use ledger::{DentryStore, StoredDentry};
+pub use ledger::{HeaderField, Ledger};
+pub use service::{DIRECTORY_LOCK, GrantedLock, PeerLosses, Rewrite, SurvivorLocks, SyncCheck, TrackerHost};
+pub(crate) use service::{InheritedInode, TrackedService, UnsyncedState};
 pub use standby::ConnectionStandby;
-pub use tracker::{Inventory, Tracker, listed_inodes, unsettled_loss};
+pub(crate) use tracker::Inventory;
+pub use tracker::{Tracker, listed_inodes, unsettled_loss};

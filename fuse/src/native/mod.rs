@@ -51,7 +51,7 @@ pub use channel::ReplySink;
 pub use channel::{Buffer, FuseChannel, Received};
 pub use decode::Negotiated;
 use intercept::Interceptor;
-pub use notify::Retrievals;
+pub(crate) use notify::Retrievals;
 pub use notify::{Notifier, Pages};
 use read_token::ReadToken;
 use readers::Readers;
@@ -74,7 +74,7 @@ const BACKLOG_MIN: u32 = 4;
 
 /// A connection that has completed the INIT handshake.
 #[derive(Debug)]
-pub struct NativeSession<S> {
+pub(crate) struct NativeSession<S> {
     shared: Shared<S>,
     options: TransportOptions,
 }
@@ -97,7 +97,7 @@ enum ReaderExit {
 
 /// The reply to DESTROY, if the kernel has sent that. Dropping this sends the reply, which completes the unmount.
 #[derive(Debug)]
-pub struct PendingDestroy(Option<Box<FuseReply>>);
+pub(crate) struct PendingDestroy(Option<Box<FuseReply>>);
 
 impl Drop for PendingDestroy {
     fn drop(&mut self) {
@@ -113,7 +113,7 @@ impl<S: Service> NativeSession<S> {
     /// # Errors
     /// Those of reading from or writing to `/dev/fuse`; EPERM if no mount uses `fuse`; `Unsupported` if the kernel is
     /// too old.
-    pub fn open(
+    pub(crate) fn open(
         fuse: OwnedFd,
         service: Arc<S>,
         driver: OperationDriver,
@@ -144,12 +144,12 @@ impl<S: Service> NativeSession<S> {
     }
 
     /// The requests in flight.
-    pub fn in_flight(&self) -> Arc<InFlightRequests> {
+    pub(crate) fn in_flight(&self) -> Arc<InFlightRequests> {
         Arc::clone(&self.shared.requests)
     }
 
     /// A sender of notifications on this connection.
-    pub fn notifier(&self) -> Option<Notifier> {
+    pub(crate) fn notifier(&self) -> Option<Notifier> {
         let first = self.shared.channels.first()?;
         let notifier = Notifier::new(Arc::clone(first), Arc::clone(&self.shared.retrievals));
         let notifier = notifier.with_aliases(self.shared.interceptor.as_ref());
@@ -164,7 +164,7 @@ impl<S: Service> NativeSession<S> {
     ///
     /// # Errors
     /// Those of reading from `/dev/fuse`; `InvalidData` for an invalid request header.
-    pub fn run(self) -> io::Result<PendingDestroy> {
+    pub(crate) fn run(self) -> io::Result<PendingDestroy> {
         let Self { mut shared, options } = self;
         shared.open_channels(options.threads);
         let shared = Arc::new(shared);

@@ -24,11 +24,11 @@ pub struct RequestHeader {
 impl RequestHeader {
     /// The caller of a request that creates an inode. Without ACLs the kernel has applied the umask already, and
     /// applying it twice is harmless.
-    pub fn creator(&self, umask: u32) -> Caller {
+    pub(crate) fn creator(&self, umask: u32) -> Caller {
         Caller { umask, ..self.caller }
     }
 
-    pub const fn process(&self) -> Process {
+    pub(crate) const fn process(&self) -> Process {
         Process { caller: self.caller, pid: self.pid }
     }
 }

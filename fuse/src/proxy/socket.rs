@@ -28,7 +28,7 @@ impl MessageSocket {
     }
 
     /// Makes [`MessageSocket::receive`] fail with `WouldBlock` after `timeout`.
-    pub fn set_timeout(&self, timeout: Duration) -> io::Result<()> {
+    pub(crate) fn set_timeout(&self, timeout: Duration) -> io::Result<()> {
         self.0.set_read_timeout(Some(timeout))
     }
 

@@ -22,7 +22,7 @@ const STACK_BYTES: usize = 256 << 10;
 const POLL: Duration = Duration::from_millis(20);
 
 /// Executes a call. The descriptor is that of the connection, for a notification.
-pub type Execute = fn(CallKind, &[u8], Option<OwnedFd>) -> io::Result<Vec<u8>>;
+pub(crate) type Execute = fn(CallKind, &[u8], Option<OwnedFd>) -> io::Result<Vec<u8>>;
 
 /// Starts a worker for each socket that arrives on standard input. Returns when the daemon has gone and all workers
 /// have finished.

@@ -88,12 +88,12 @@ fn text(path: &Path) -> String {
 }
 
 /// Checks the volume on the device `path`, which `daemon` serves if it is mounted on this host.
-pub fn examine(path: &Path, daemon: Option<&Daemon>) -> anyhow::Result<Vec<Finding>> {
+pub(crate) fn examine(path: &Path, daemon: Option<&Daemon>) -> anyhow::Result<Vec<Finding>> {
     examine_with(path, daemon, |_| Ok(None))
 }
 
 /// Judges the options of an fstab line as a mount would. Returns its warning, or its refusal as the error.
-pub type OptionParser = fn(&str) -> Result<Option<String>, String>;
+pub(crate) type OptionParser = fn(&str) -> Result<Option<String>, String>;
 
 /// As [`examine`], and checks the options in fstab with `parser`.
 pub fn examine_with(path: &Path, daemon: Option<&Daemon>, parser: OptionParser) -> anyhow::Result<Vec<Finding>> {

@@ -77,7 +77,7 @@ const fn is_unknown(report: &Report) -> bool {
     report.node.is_none() && !report.unresponsive.is_empty()
 }
 
-pub const fn state(report: &Report) -> &'static str {
+pub(crate) const fn state(report: &Report) -> &'static str {
     match report.phase {
         Phase::Standby | Phase::Failed if !report.service.enabled => "disabled",
         _ if is_unknown(report) => "unknown",

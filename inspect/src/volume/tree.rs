@@ -33,7 +33,7 @@ struct Level {
 
 /// A block that a pointer refers to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum TreeBlock {
+pub(crate) enum TreeBlock {
     /// An indirect block.
     Indirect(BlockAddr),
     /// A data block.
@@ -58,7 +58,7 @@ impl<'a, B: Blocks> Tree<'a, B> {
     }
 
     /// The next block of the tree. An indirect block comes before the blocks that it points to.
-    pub async fn next(&mut self) -> Result<Option<TreeBlock>, FsError> {
+    pub(crate) async fn next(&mut self) -> Result<Option<TreeBlock>, FsError> {
         let pointers = self.blocks.block_size().indirect_pointers() as u64;
         loop {
             let Some(level) = self.stack.last_mut() else { return Ok(None) };

@@ -79,7 +79,7 @@ pub fn runtime() -> Result<Runtime, MountError> {
 
 /// Describes the content of a device, or of the virtual disk in a VHDX file. `None` if no signature is found.
 #[must_use]
-pub fn probe(device: &Path) -> Option<String> {
+pub(crate) fn probe(device: &Path) -> Option<String> {
     let identify = || {
         let opened = block::open(device, block::OpenOptions { read_only: true, io_uring: false }).ok()?;
         let runtime = tokio::runtime::Builder::new_current_thread().build().ok()?;

@@ -74,7 +74,7 @@ impl Offline {
 
     /// Size of the device, in bytes.
     #[must_use]
-    pub const fn size_bytes(&self) -> u64 {
+    pub(crate) const fn size_bytes(&self) -> u64 {
         self.size_bytes
     }
 

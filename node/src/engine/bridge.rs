@@ -7,14 +7,14 @@ use fs_core::journal::owner::{Owner, Owners};
 
 /// The lock manager's resource for a glock.
 #[must_use]
-pub const fn resource(name: Name) -> ResourceName {
+pub(crate) const fn resource(name: Name) -> ResourceName {
     let name = name.resource();
     ResourceName { class: Class(name.kind as u8), number: name.number, generation: 0 }
 }
 
 /// The lock manager's mode for a glock mode; `None` for unlocked.
 #[must_use]
-pub const fn mode(mode: service::Mode) -> Option<dlm::Mode> {
+pub(crate) const fn mode(mode: service::Mode) -> Option<dlm::Mode> {
     match mode {
         service::Mode::Unlocked => None,
         service::Mode::Shared => Some(dlm::Mode::ProtectedRead),
@@ -24,7 +24,7 @@ pub const fn mode(mode: service::Mode) -> Option<dlm::Mode> {
 
 /// Converts the glocks that cover a journal's blocks to the subjects that the lock manager blocks until the replay.
 #[must_use]
-pub fn subjects(owners: &Owners) -> Subjects {
+pub(crate) fn subjects(owners: &Owners) -> Subjects {
     match owners {
         Owners::All => Subjects::All,
         Owners::These(owners) => Subjects::Some(owners.iter().map(subject).collect()),

@@ -13,7 +13,7 @@ use cluster::engine::io::Message;
 use cluster::id::Nonce;
 
 /// The length of a membership datagram, in bytes.
-pub const DATAGRAM_BYTES: usize = BODY_BYTES + MAC_BYTES;
+pub(crate) const DATAGRAM_BYTES: usize = BODY_BYTES + MAC_BYTES;
 const BODY_BYTES: usize = 25;
 const MAC_BYTES: usize = 16;
 /// The most senders that a [`ReplayFilter`] remembers.
@@ -21,7 +21,7 @@ const SENDERS_MAX: usize = 1024;
 
 /// A membership datagram.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct MembershipDatagram {
+pub(crate) struct MembershipDatagram {
     /// The sender.
     pub from: Nonce,
     /// The receiver.
@@ -66,13 +66,13 @@ pub(crate) fn open(key: &[u8; 32], bytes: &[u8]) -> Option<([u64; 3], u8)> {
 impl MembershipDatagram {
     /// The bytes, authenticated with the cluster key.
     #[must_use]
-    pub fn encode(&self, key: &[u8; 32]) -> Vec<u8> {
+    pub(crate) fn encode(&self, key: &[u8; 32]) -> Vec<u8> {
         seal(key, [self.from.0, self.to.0, self.number], self.message.to_byte())
     }
 
     /// Decodes a datagram; `None` if it is malformed or was not made with `key`.
     #[must_use]
-    pub fn decode(key: &[u8; 32], bytes: &[u8]) -> Option<Self> {
+    pub(crate) fn decode(key: &[u8; 32], bytes: &[u8]) -> Option<Self> {
         let ([from, to, number], message) = open(key, bytes)?;
         Some(Self { from: Nonce(from), to: Nonce(to), number, message: Message::from_byte(message)? })
     }
@@ -80,11 +80,11 @@ impl MembershipDatagram {
 
 /// Rejects duplicated and replayed datagrams. It holds the highest sequence number of each sender.
 #[derive(Debug, Default)]
-pub struct ReplayFilter(BTreeMap<Nonce, u64>);
+pub(crate) struct ReplayFilter(BTreeMap<Nonce, u64>);
 
 impl ReplayFilter {
     /// Records a datagram, and returns whether it is newer than all earlier ones of its sender.
-    pub fn accept(&mut self, datagram: &MembershipDatagram) -> bool {
+    pub(crate) fn accept(&mut self, datagram: &MembershipDatagram) -> bool {
         if self.0.len() >= SENDERS_MAX && !self.0.contains_key(&datagram.from) {
             // Each incarnation has a new nonce, so the map fills with senders that no longer exist.
             self.0.clear();

@@ -25,7 +25,7 @@ pub(crate) const REPLY: u8 = 6;
 
 const SUBJECT_BYTES: usize = 9;
 /// The most subjects in one message.
-pub const SUBJECTS_MAX: usize = 7000;
+pub(crate) const SUBJECTS_MAX: usize = 7000;
 
 /// A recoverer's message to the other members about a victim's journal.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -64,7 +64,7 @@ pub enum Frame {
 
 /// Encodes the message that carries a frame of the lock manager.
 #[must_use]
-pub fn encode_locks(mut frame: Vec<u8>) -> Vec<u8> {
+pub(crate) fn encode_locks(mut frame: Vec<u8>) -> Vec<u8> {
     frame.push(LOCKS);
     frame
 }

@@ -78,7 +78,7 @@ pub const fn lock_node(node: cluster::id::NodeId) -> NodeId {
 impl Node {
     /// Creates a node, which begins to join.
     #[must_use]
-    pub fn new(config: membership::Config, now: Tick) -> Self {
+    pub(crate) fn new(config: membership::Config, now: Tick) -> Self {
         let mut node = Self {
             membership: Engine::new(config, now),
             incarnation: None,
@@ -91,7 +91,7 @@ impl Node {
     }
 
     /// Handles an input. It never blocks and reads no clock: the caller supplies `now`, which must not decrease.
-    pub fn handle(&mut self, input: Input, now: Tick) {
+    pub(crate) fn handle(&mut self, input: Input, now: Tick) {
         match input {
             // Most inputs are frames, and the membership does not need to see them.
             Input::Frame { from, bytes } => {
@@ -125,7 +125,7 @@ impl Node {
     }
 
     /// See [`Engine::enable_steady_reads`].
-    pub const fn enable_steady_reads(&mut self) {
+    pub(crate) const fn enable_steady_reads(&mut self) {
         self.membership.enable_steady_reads();
     }
 
@@ -156,12 +156,12 @@ impl Node {
     }
 
     /// See [`Engine::poll_steady_read`].
-    pub const fn poll_steady_read(&mut self) -> Option<SteadyRead> {
+    pub(crate) const fn poll_steady_read(&mut self) -> Option<SteadyRead> {
         self.membership.poll_steady_read()
     }
 
     /// See [`Engine::poll_probe`].
-    pub fn poll_probe(&mut self) -> Option<(Nonce, StallProbe)> {
+    pub(crate) fn poll_probe(&mut self) -> Option<(Nonce, StallProbe)> {
         self.membership.poll_probe()
     }
 
@@ -187,14 +187,14 @@ impl Node {
 
     /// The next output. After each [`Node::handle`] and [`Node::lock`], call it until it returns `None`, and carry out
     /// the outputs in order.
-    pub fn poll_output(&mut self) -> Option<Output> {
+    pub(crate) fn poll_output(&mut self) -> Option<Output> {
         self.out.pop_front()
     }
 
     /// When to input [`membership::Input::DeadlinePassed`]. [`Node::handle`] can change it; lock
     /// requests do not.
     #[must_use]
-    pub fn next_deadline(&self) -> Option<Tick> {
+    pub(crate) fn next_deadline(&self) -> Option<Tick> {
         self.membership.next_deadline()
     }
 
@@ -205,7 +205,7 @@ impl Node {
     }
 
     /// Tells the event log which journal was replayed for `victim`. Call it before [`Input::Replayed`].
-    pub fn note_journal(&mut self, victim: cluster::id::NodeId, journal: u32) {
+    pub(crate) fn note_journal(&mut self, victim: cluster::id::NodeId, journal: u32) {
         self.membership.note_journal(victim, journal);
     }
 

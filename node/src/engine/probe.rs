@@ -13,7 +13,7 @@ const REPLY: u8 = 17;
 
 /// A probe with its sender and receiver.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Datagram {
+pub(crate) struct Datagram {
     /// The sender.
     pub from: Nonce,
     /// The receiver.
@@ -25,7 +25,7 @@ pub struct Datagram {
 impl Datagram {
     /// The bytes, authenticated with the volume's key.
     #[must_use]
-    pub fn encode(&self, key: &[u8; 32]) -> Vec<u8> {
+    pub(crate) fn encode(&self, key: &[u8; 32]) -> Vec<u8> {
         let (kind, sent) = match self.probe {
             StallProbe::Request { sent } => (REQUEST, sent),
             StallProbe::Reply { sent } => (REPLY, sent),
@@ -35,7 +35,7 @@ impl Datagram {
 
     /// `None` if the bytes are not an authentic probe.
     #[must_use]
-    pub fn decode(key: &[u8; 32], bytes: &[u8]) -> Option<Self> {
+    pub(crate) fn decode(key: &[u8; 32], bytes: &[u8]) -> Option<Self> {
         let ([from, to, sent], kind) = datagram::open(key, bytes)?;
         let probe = match kind {
             REQUEST => StallProbe::Request { sent: Tick(sent) },

@@ -17,7 +17,7 @@ const ETHERNET: &str = "1";
 
 /// The forms of a machine's identity. All are zero without a machine ID.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct MachineId {
+pub(crate) struct MachineId {
     /// `/etc/machine-id` alone, as the first releases publish it.
     pub plain: [u8; 16],
     /// `plain` with its second half replaced by a hash of `plain` and the product UUID, if there is one. 0.5.0
@@ -30,7 +30,7 @@ pub struct MachineId {
 impl MachineId {
     /// Reads this machine's identity. Only root can read the product UUID.
     #[must_use]
-    pub fn read() -> Self {
+    pub(crate) fn read() -> Self {
         let read = |path| super::same_host::hex16(&std::fs::read_to_string(path).unwrap_or_default());
         Self::new(read("/etc/machine-id"), read("/sys/class/dmi/id/product_uuid"))
             .with_adapters(&permanent_addresses(Path::new("/sys/class/net")))
@@ -38,7 +38,7 @@ impl MachineId {
 
     /// `product_uuid` is zero if the machine has none.
     #[must_use]
-    pub fn new(plain: [u8; 16], product_uuid: [u8; 16]) -> Self {
+    pub(crate) fn new(plain: [u8; 16], product_uuid: [u8; 16]) -> Self {
         let mut mixed = plain;
         if plain != [0; 16] && product_uuid != [0; 16] {
             mixed = with_hash(plain, MACHINE_PREFIX_BYTES, &[plain, product_uuid].concat());
@@ -48,32 +48,32 @@ impl MachineId {
 
     /// Sets the permanent addresses of the network adapters.
     #[must_use]
-    pub fn with_adapters(self, addresses: &[String]) -> Self {
+    pub(crate) fn with_adapters(self, addresses: &[String]) -> Self {
         Self { tagged: addresses.iter().map(|address| self.tagged_by(address.as_bytes())).collect(), ..self }
     }
 
     /// `mixed`, with a hash of `distinction` as its tag.
     #[must_use]
-    pub fn tagged_by(&self, distinction: &[u8]) -> [u8; 16] {
+    pub(crate) fn tagged_by(&self, distinction: &[u8]) -> [u8; 16] {
         if self.mixed == [0; 16] { self.mixed } else { with_hash(self.mixed, UNTAGGED_BYTES, distinction) }
     }
 
     /// The identity to publish if this machine has no earlier node to recover.
     #[must_use]
-    pub fn preferred(&self) -> [u8; 16] {
+    pub(crate) fn preferred(&self) -> [u8; 16] {
         self.tagged.first().copied().unwrap_or(self.mixed)
     }
 
     /// Whether `identity` has this machine's ID and product UUID, so that it belongs to this machine or to a clone.
     #[must_use]
-    pub fn is_own_or_cloned(&self, identity: [u8; 16]) -> bool {
+    pub(crate) fn is_own_or_cloned(&self, identity: [u8; 16]) -> bool {
         identity.first_chunk::<UNTAGGED_BYTES>() == self.mixed.first_chunk()
     }
 
     /// Whether `identity` has the tag of one of this machine's adapters. Any one suffices, because adapters are added
     /// and renumbered. `None`: it has no tag, or this machine has no adapter, as early in a boot.
     #[must_use]
-    pub fn has_adapter_of(&self, identity: [u8; 16]) -> Option<bool> {
+    pub(crate) fn has_adapter_of(&self, identity: [u8; 16]) -> Option<bool> {
         (identity != self.mixed && !self.tagged.is_empty()).then(|| self.tagged.contains(&identity))
     }
 }

@@ -211,7 +211,7 @@ impl<R: Reservations> ReservationFence<R> {
 
     /// The key that this node registered last.
     #[must_use]
-    pub const fn key(&self) -> u64 {
+    pub(crate) const fn key(&self) -> u64 {
         self.key
     }
 
@@ -235,7 +235,7 @@ impl<R: Reservations> ReservationFence<R> {
     ///
     /// # Errors
     /// A command failed on all paths.
-    pub fn record_earlier_keys(&mut self, known: &[u64], kept: &[u64]) -> Result<(), FenceError> {
+    pub(crate) fn record_earlier_keys(&mut self, known: &[u64], kept: &[u64]) -> Result<(), FenceError> {
         // Without this type of reservation, a path's key may belong to other software.
         let listed: BTreeSet<u64> = if self.is_reserved()? { self.keys()? } else { Vec::new() }.into_iter().collect();
         let unknown: Vec<u64> = listed.into_iter().filter(|key| !kept.contains(key)).collect();
@@ -289,7 +289,7 @@ impl<R: Reservations> ReservationFence<R> {
     /// Whether the paths are known to keep separate reservations. The disk can then fence neither this node nor its
     /// peers.
     #[must_use]
-    pub const fn has_separate_paths(&self) -> bool {
+    pub(crate) const fn has_separate_paths(&self) -> bool {
         self.has_separate_paths
     }
 
@@ -311,7 +311,7 @@ impl<R: Reservations> ReservationFence<R> {
     ///
     /// # Errors
     /// A command failed on all paths, or the disk does not report the reservation.
-    pub fn reserve(&mut self) -> Result<(), FenceError> {
+    pub(crate) fn reserve(&mut self) -> Result<(), FenceError> {
         on_any_path(&mut self.paths, |path| path.reserve(self.key))?;
         if self.is_in_force()? {
             Ok(())
@@ -324,7 +324,7 @@ impl<R: Reservations> ReservationFence<R> {
     ///
     /// # Errors
     /// The command failed on all paths.
-    pub fn is_reserved(&mut self) -> Result<bool, FenceError> {
+    pub(crate) fn is_reserved(&mut self) -> Result<bool, FenceError> {
         on_any_path(&mut self.paths, Reservations::is_reserved)
     }
 
@@ -332,7 +332,7 @@ impl<R: Reservations> ReservationFence<R> {
     ///
     /// # Errors
     /// The command failed on all paths.
-    pub fn keys(&mut self) -> Result<Vec<u64>, FenceError> {
+    pub(crate) fn keys(&mut self) -> Result<Vec<u64>, FenceError> {
         let keys = on_any_path(&mut self.paths, Reservations::keys)?;
         self.verified_keys.extend(&keys);
         Ok(keys)
@@ -538,7 +538,7 @@ impl<R: Reservations> FenceMethod for ReservationFence<R> {
 
 /// The keys of those `nodes` whose machine has none of `keys`. A reservation would block their writes.
 #[must_use]
-pub fn without_registration(nodes: &[(u64, NodeDescriptor)], keys: &[u64]) -> Vec<u64> {
+pub(crate) fn without_registration(nodes: &[(u64, NodeDescriptor)], keys: &[u64]) -> Vec<u64> {
     let registered: Vec<&NodeDescriptor> =
         nodes.iter().filter(|(key, _)| keys.contains(key)).map(|(_, descriptor)| descriptor).collect();
     let is_covered =

@@ -73,7 +73,7 @@ impl SameHostFence {
     ///
     /// # Errors
     /// This process cannot identify it ([`FenceError::Unusable`]) or cannot inspect it.
-    pub fn open(&self, host: &HostProcess) -> Result<Option<rustix::fd::OwnedFd>, FenceError> {
+    pub(crate) fn open(&self, host: &HostProcess) -> Result<Option<rustix::fd::OwnedFd>, FenceError> {
         Ok(self.process(host)?.map(Into::into))
     }
 

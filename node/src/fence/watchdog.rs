@@ -50,7 +50,7 @@ pub struct Watchdog {
 ///
 /// # Errors
 /// The reason why it is not trusted.
-pub fn may_be_trusted(identity: &str, is_guest: bool, is_overridden: bool) -> Result<(), FenceError> {
+pub(crate) fn may_be_trusted(identity: &str, is_guest: bool, is_overridden: bool) -> Result<(), FenceError> {
     let reason = match (identity, is_guest) {
         _ if is_overridden => return Ok(()),
         ("Software Watchdog", _) => "softdog is a software timer and cannot reset a hung kernel",
@@ -78,7 +78,7 @@ fn may_be_guest(cpuinfo: &str) -> bool {
 ///
 /// # Errors
 /// There is no such file, it is another kind of device, or it has `nowayout` set.
-pub fn inspect(path: &Path) -> Result<Option<String>, FenceError> {
+pub(crate) fn inspect(path: &Path) -> Result<Option<String>, FenceError> {
     let refuse = |reason: String| FenceError::Unusable { method: NAME, reason };
     let kind =
         std::fs::metadata(path).map_err(|error| refuse(format!("cannot find the device ({error})")))?.file_type();
@@ -206,7 +206,7 @@ impl Watchdog {
     ///
     /// # Errors
     /// The write of the magic character failed.
-    pub fn disarm_on_exit(&mut self) -> Result<(), FenceError> {
+    pub(crate) fn disarm_on_exit(&mut self) -> Result<(), FenceError> {
         // The kernel remembers the magic character until the next write. `pet` uses an ioctl.
         let failed = |source| FenceError::Io { method: NAME, doing: "cannot enable magic close", source };
         self.device.write_all(b"V").map_err(failed)

@@ -29,7 +29,7 @@ impl SysfsEntry {
     }
 
     /// Waits until the device has been removed.
-    pub async fn gone(self) {
+    pub(crate) async fn gone(self) {
         while !self.is_gone() {
             tokio::time::sleep(POLL).await;
         }

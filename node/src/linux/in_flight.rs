@@ -26,7 +26,7 @@ pub fn name(pid: u32) -> String {
 
 /// Wraps a device, and keeps a note set while a write to it is in flight or has failed. All writes of this process to
 /// the volume must go through it.
-pub struct NotedDevice {
+pub(crate) struct NotedDevice {
     below: Arc<dyn BlockDevice>,
     /// The number of writes that are in flight or have failed.
     count: Mutex<u64>,
@@ -39,7 +39,7 @@ impl NotedDevice {
     ///
     /// # Errors
     /// There is no memory for the note.
-    pub fn over(below: Arc<dyn BlockDevice>) -> io::Result<Arc<Self>> {
+    pub(crate) fn over(below: Arc<dyn BlockDevice>) -> io::Result<Arc<Self>> {
         let note = File::from(memfd_create(name(std::process::id()), MemfdFlags::CLOEXEC)?);
         note.write_all_at(&[0], 0)?;
         Ok(Arc::new(Self { below, count: Mutex::new(0), note }))

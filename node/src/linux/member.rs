@@ -67,7 +67,11 @@ impl Member {
     ///
     /// # Errors
     /// As [`Member::join`].
-    pub fn join_fenced(settings: Settings, fencing: FencingOptions, client: Arc<dyn Client>) -> io::Result<Self> {
+    pub(crate) fn join_fenced(
+        settings: Settings,
+        fencing: FencingOptions,
+        client: Arc<dyn Client>,
+    ) -> io::Result<Self> {
         let (platform, fencer) = platform(host_of(std::process::id())?, &settings, fencing, None)?;
         let member = Self::start(settings, platform, client);
         watch_handler(&member);

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
 
 /// A mount without `port=` takes the first port of this range that is free for both TCP and UDP.
-pub const DEFAULT: RangeInclusive<u16> = 7450..=7481;
+pub(crate) const DEFAULT: RangeInclusive<u16> = 7450..=7481;
 
 /// The default ports in order, except those that fstab assigns to a volume that may be mounted later.
 pub(crate) fn candidates() -> Vec<u16> {

@@ -49,7 +49,7 @@ use fs_core::glock::service::LockService;
 use futures_util::future::BoxFuture;
 use tokio::sync::watch;
 
-pub use admission::JoinError;
+pub(crate) use admission::JoinError;
 pub use durable::Durable;
 pub use frontend::Frontend;
 use frontend::NoFrontend;
@@ -232,7 +232,7 @@ impl ClusterNode {
     /// [`Member::input`]. Give that only while the node owns a service, because after a total failure it delays
     /// a takeover by reservation.
     #[must_use]
-    pub fn service_deadline(&self) -> watch::Receiver<Tick> {
+    pub(crate) fn service_deadline(&self) -> watch::Receiver<Tick> {
         self.member.service_deadline()
     }
 
@@ -257,7 +257,7 @@ impl ClusterNode {
     }
 
     /// Stops the node when `removed` is ready, because requests to a removed device never complete.
-    pub fn stop_when_removed(&self, removed: impl Future<Output = ()> + Send + 'static) {
+    pub(crate) fn stop_when_removed(&self, removed: impl Future<Output = ()> + Send + 'static) {
         let member = self.member.clone();
         let core = Arc::clone(&self.core);
         self.core.clock.spawn(async move {

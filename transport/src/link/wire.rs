@@ -12,7 +12,7 @@
 use bytes::{Buf, Bytes};
 
 /// Longest frame, in bytes: one Noise message (65535) less its authentication tag (16).
-pub const FRAME_BYTES_MAX: usize = 65_519;
+pub(crate) const FRAME_BYTES_MAX: usize = 65_519;
 /// Longest message, in bytes.
 pub const MESSAGE_BYTES_MAX: usize = 65_000;
 /// The length of every hello, in bytes. It is fixed so that a hello can be read from a peer that is not yet trusted.

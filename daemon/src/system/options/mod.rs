@@ -226,7 +226,7 @@ impl Options {
 
 /// The flags of mount(2) that a mount has, as the kernel shows them.
 #[must_use]
-pub fn flags_of(mount: &Mount) -> MountFlags {
+pub(crate) fn flags_of(mount: &Mount) -> MountFlags {
     let options = || mount.options.split(',').chain(mount.fs_options.split(','));
     let flag = |option| match option {
         "ro" => Some(MountFlags::RDONLY),

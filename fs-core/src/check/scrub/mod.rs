@@ -18,7 +18,7 @@ use std::collections::BTreeSet;
 use futures_util::{StreamExt, stream};
 
 use self::inode::{Cursor, NamedLink};
-pub use self::state::{FINDINGS_MAX, Scrub, ScrubFinding, ScrubProgress};
+pub use self::state::{Scrub, ScrubFinding, ScrubProgress};
 use self::step::Stepper;
 use self::view::StepView;
 use crate::disk::TRANSFER_BYTES_MAX;

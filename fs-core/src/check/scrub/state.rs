@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 use crate::types::{BlockAddr, InodeNo};
 
 /// The most corrupt blocks that a scrub lists, and the most unreadable ones.
-pub const FINDINGS_MAX: usize = 1000;
+pub(crate) const FINDINGS_MAX: usize = 1000;
 /// A scrub that has fallen behind its rate makes up for at most this time.
 const BURST: Duration = Duration::from_millis(100);
 

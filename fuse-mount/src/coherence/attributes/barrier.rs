@@ -185,7 +185,7 @@ impl KernelCache {
 
 impl Coherence {
     /// Gives the kernel the file's current size after a file lock was granted, before the process continues.
-    pub async fn on_file_lock_granted(
+    pub(crate) async fn on_file_lock_granted(
         &self,
         requester: &Requester,
         (node, ino): (FuseNodeId, InodeNo),

@@ -31,12 +31,12 @@ impl KernelCache {
 
 impl Coherence {
     /// The owner against which the kernel has checked the running request, if that is certain.
-    pub fn checked_owner(&self, node: FuseNodeId) -> Option<Ownership> {
+    pub(crate) fn checked_owner(&self, node: FuseNodeId) -> Option<Ownership> {
         self.shared()?.owner(node)
     }
 
     /// Authorises a request that the kernel may have checked against a previous owner. `owner` is the current one.
-    pub async fn check_owner(
+    pub(crate) async fn check_owner(
         &self,
         requester: &Requester,
         node: FuseNodeId,

@@ -141,7 +141,7 @@ impl KernelCache {
 
 impl Coherence {
     /// Records that the kernel is about to read an ACL, which it caches without a timeout.
-    pub fn note_acl_read(&self, node: FuseNodeId) {
+    pub(crate) fn note_acl_read(&self, node: FuseNodeId) {
         if let Some(cache) = self.shared()
             && let Some(timeout) = cache.table.lock().timeout(node)
         {

@@ -123,7 +123,7 @@ impl KernelCache {
 
 impl Coherence {
     /// Begins a SETATTR, a LINK or a CREATE of an existing file: the kernel applies their replies unconditionally.
-    pub fn replace_attributes(&self, requester: &Requester, node: FuseNodeId) -> Replacement<'_> {
+    pub(crate) fn replace_attributes(&self, requester: &Requester, node: FuseNodeId) -> Replacement<'_> {
         Replacement {
             coherence: self,
             update: self.shared().map(|cache| cache.begin_update(requester, node, SizeEffect::Unknown)),
@@ -134,7 +134,7 @@ impl Coherence {
     ///
     /// # Errors
     /// `EINTR` if the daemon cannot tell. The kernel ignores that, and a process repeats its call.
-    pub async fn is_kernel_truncation(
+    pub(crate) async fn is_kernel_truncation(
         &self,
         node: FuseNodeId,
         change: &SetAttr,
@@ -148,14 +148,14 @@ impl Coherence {
 }
 
 /// A request whose reply replaces the kernel's attributes.
-pub struct Replacement<'a> {
+pub(crate) struct Replacement<'a> {
     coherence: &'a Coherence,
     update: Option<UpdateGuard<'a>>,
 }
 
 impl Replacement<'_> {
     /// Marks the request as one that sets the size.
-    pub async fn mark_truncation(&mut self) {
+    pub(crate) async fn mark_truncation(&mut self) {
         if let Some(guard) = &mut self.update {
             guard.mark_truncation();
         }
@@ -165,7 +165,7 @@ impl Replacement<'_> {
     }
 
     /// Builds the reply to SETATTR.
-    pub fn into_attributes(self, requester: &Requester, attr: Attr) -> Attributes {
+    pub(crate) fn into_attributes(self, requester: &Requester, attr: Attr) -> Attributes {
         if let Some(update) = self.update {
             update.replies_with(requester, &attr);
         }
@@ -174,7 +174,7 @@ impl Replacement<'_> {
     }
 
     /// Builds the reply to LINK or CREATE. It consumes a reference to the inode.
-    pub fn into_entry(self, requester: &Requester, attr: Attr) -> Entry {
+    pub(crate) fn into_entry(self, requester: &Requester, attr: Attr) -> Entry {
         let reply = self.coherence.entry(requester, attr, Ticket::default(), Duration::ZERO);
         self.into_attributes(requester, attr);
         reply

@@ -106,7 +106,7 @@ impl CacheTable {
 
 impl Coherence {
     /// Begins a local change of directory entries. Dropping the result ends it, which must precede the reply.
-    pub fn begin_change<'a, const N: usize>(
+    pub(crate) fn begin_change<'a, const N: usize>(
         &'a self,
         requester: &'a Requester,
         entries: [DentryKey<'a>; N],
@@ -121,13 +121,13 @@ impl Coherence {
     }
 
     /// Whether this node has just removed a file of this name, as a database does with its rollback journal.
-    pub fn is_recreated(&self, parent: FuseNodeId, name: &[u8]) -> bool {
+    pub(crate) fn is_recreated(&self, parent: FuseNodeId, name: &[u8]) -> bool {
         self.shared().is_some_and(|cache| cache.table.lock().was_removed_last(parent, name))
     }
 }
 
 /// A local change of directory entries. Unless one of its methods is called, the change counts as failed.
-pub struct EntryChange<'a, const N: usize> {
+pub(crate) struct EntryChange<'a, const N: usize> {
     coherence: &'a Coherence,
     requester: &'a Requester,
     entries: [ChangingEntry<'a>; N],
@@ -141,13 +141,13 @@ pub struct EntryChange<'a, const N: usize> {
 
 impl EntryChange<'_, 1> {
     /// Records that the entry was created or removed, which ends the timeout of its dentry.
-    pub fn succeeded(mut self) {
+    pub(crate) fn succeeded(mut self) {
         self.entries[0].record = None;
         self.has_succeeded = true;
     }
 
     /// As `succeeded`, for UNLINK.
-    pub fn unlinked(self) {
+    pub(crate) fn unlinked(self) {
         if let (Some(cache), [entry]) = (self.coherence.shared(), &self.entries) {
             cache.table.lock().note_removal(entry.parent, entry.name);
         }
@@ -155,7 +155,7 @@ impl EntryChange<'_, 1> {
     }
 
     /// As `succeeded`, for RMDIR.
-    pub fn removed_directory(self) {
+    pub(crate) fn removed_directory(self) {
         if let (Some(cache), [entry]) = (self.coherence.shared(), &self.entries) {
             cache.table.lock().dentries.locations.clear(&(entry.parent, entry.name.to_vec()));
         }
@@ -166,7 +166,7 @@ impl EntryChange<'_, 1> {
 impl EntryChange<'_, 2> {
     /// Records that the first entry has replaced the second, or that the two were exchanged. A moved dentry keeps its
     /// timeout.
-    pub fn renamed(mut self, is_exchange: bool) {
+    pub(crate) fn renamed(mut self, is_exchange: bool) {
         self.has_succeeded = true;
         let [source, target] = &mut self.entries;
         let replaced = std::mem::replace(&mut target.record, source.record.take());

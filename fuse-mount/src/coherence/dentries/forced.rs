@@ -151,7 +151,7 @@ impl KernelCache {
 
 impl Coherence {
     /// The reply to the running LOOKUP of `name`, if it belongs to a forced lookup.
-    pub fn forced_lookup_reply(&self, requester: &Requester, name: &[u8]) -> Option<Result<Entry, Errno>> {
+    pub(crate) fn forced_lookup_reply(&self, requester: &Requester, name: &[u8]) -> Option<Result<Entry, Errno>> {
         let cache = self.shared()?;
         let probe = cache.running_probe(requester)?;
         let lookup = probe.lookup.as_ref()?;
@@ -165,7 +165,7 @@ impl Coherence {
 
     /// Whether the running request is a probe's permission check of `node` that needs no ACL. A capability passes it,
     /// or else the probe could not open its inode by handle anyway.
-    pub fn serves_privileged_check(&self, requester: &Requester, node: FuseNodeId) -> bool {
+    pub(crate) fn serves_privileged_check(&self, requester: &Requester, node: FuseNodeId) -> bool {
         let Some(cache) = self.shared() else { return false };
         let is_forced = cache.running_probe(requester).is_some_and(|probe| probe.lookup.is_some());
         is_forced && rustix::process::geteuid().is_root() || cache.serves_probe_of_other(requester, node)

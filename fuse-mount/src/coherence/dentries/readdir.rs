@@ -89,7 +89,7 @@ impl KernelCache {
 
 impl Coherence {
     /// Serves OPENDIR. Returns a handle if the kernel may cache the readdir results.
-    pub async fn open_directory(&self, node: FuseNodeId) -> Option<u64> {
+    pub(crate) async fn open_directory(&self, node: FuseNodeId) -> Option<u64> {
         let cache = self.shared().filter(|_| self.mode == CacheMode::Cached && !self.fs.records_each_access(true))?;
         let usage = cache.table.lock().open_readdir_cache(node, cache.now());
         if usage == ReaddirCacheUse::AfterClearing {

@@ -56,7 +56,7 @@ impl KernelCache {
 
     /// Has the kernel evict an inode that a peer is about to deallocate. The dentries in a directory pin it until its
     /// own dentry is invalidated.
-    pub fn prune(self: &Arc<Self>, number: u64) {
+    pub(crate) fn prune(self: &Arc<Self>, number: u64) {
         if self.kernel().is_none() {
             return;
         }

@@ -23,7 +23,7 @@ use super::kernel::{AttributeSnapshot, Destination, Kernel, KernelCall, MountPro
 pub use probe::{InodeAddress, execute as execute_probe, open_inode};
 
 #[derive(Debug)]
-pub struct Linux {
+pub(crate) struct Linux {
     notifier: Notifier,
     /// Set when the mount has appeared.
     fs: Arc<OnceLock<FsId>>,
@@ -32,7 +32,7 @@ pub struct Linux {
 }
 
 impl Linux {
-    pub fn new(notifier: Notifier, fs: Arc<OnceLock<FsId>>) -> Self {
+    pub(crate) fn new(notifier: Notifier, fs: Arc<OnceLock<FsId>>) -> Self {
         Self { notifier, fs, probes: probe::ProbeRunner::default(), pruner: Arc::default() }
     }
 
@@ -161,7 +161,7 @@ impl Kernel for Linux {
 
 /// The clock of the kernel's cache timeouts. Unlike that of the lease, it stops while the host is suspended.
 #[derive(Debug)]
-pub struct Uptime(pub Handle, pub Instant);
+pub(crate) struct Uptime(pub Handle, pub Instant);
 
 impl Clock for Uptime {
     fn now(&self) -> Tick {

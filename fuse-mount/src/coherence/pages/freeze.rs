@@ -42,13 +42,13 @@ impl CacheTable {
 
 impl KernelCache {
     /// Invalidates all writable pages. READs for pages that a mapping could dirty wait until [`KernelCache::thaw`].
-    pub async fn block_stores(self: &Arc<Self>) {
+    pub(crate) async fn block_stores(self: &Arc<Self>) {
         self.table.lock().pages.is_frozen = true;
         self.invalidate_writable(|file| file.opens > 0 || file.is_writable).await;
     }
 
     /// As [`KernelCache::block_stores`]. Write-throughs wait too, so no such page is cached from the return on.
-    pub async fn freeze(self: &Arc<Self>) {
+    pub(crate) async fn freeze(self: &Arc<Self>) {
         self.table.lock().pages.write_delay = Some(STUCK_AFTER);
         self.block_stores().await;
         let is_settled = |table: &CacheTable| {
@@ -67,7 +67,7 @@ impl KernelCache {
         join_all(invalidations.iter().map(PageInvalidation::invalidate_after_reads)).await;
     }
 
-    pub fn thaw(&self) {
+    pub(crate) fn thaw(&self) {
         {
             let pages = &mut self.table.lock().pages;
             (pages.is_frozen, pages.write_delay) = (false, None);

@@ -43,7 +43,7 @@ impl PageInvalidation {
     }
 
     /// Returns when the kernel has none of the pages to be invalidated. READs in flight may cache more.
-    pub async fn invalidate(&self) {
+    pub(crate) async fn invalidate(&self) {
         if self.is_complete() {
             return;
         }

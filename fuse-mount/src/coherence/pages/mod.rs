@@ -51,7 +51,7 @@ use super::timeouts::YIELD_MAX;
 pub(super) use file::CachedFile;
 pub(super) use invalidation::PageInvalidation;
 pub(super) use mappings::KernelMappings;
-pub use ranges::ALL;
+pub(crate) use ranges::ALL;
 use ranges::{pages_of, whole_pages_of};
 pub(super) use state::PageState;
 
@@ -111,7 +111,7 @@ impl KernelCache {
 
     /// Records that the kernel is about to cache `range`. The caller holds the glock.
     /// `is_write`: the pages are those of a write-through.
-    pub fn cache_pages(&self, node: FuseNodeId, range: Range<u64>, is_write: bool) {
+    pub(crate) fn cache_pages(&self, node: FuseNodeId, range: Range<u64>, is_write: bool) {
         self.table.lock().with_file(node, |file, is_frozen| {
             // A write brings only whole pages up to date. It keeps any other page that is not cached yet locked until
             // its reply, so an invalidation of that page can wait for one write after the other. A short wait is
@@ -127,7 +127,7 @@ impl KernelCache {
     }
 
     /// Whether the kernel may have a page of `range`.
-    pub fn has_cached(&self, node: FuseNodeId, range: &Range<u64>) -> bool {
+    pub(crate) fn has_cached(&self, node: FuseNodeId, range: &Range<u64>) -> bool {
         self.file_matches(node, |file| file.has_cached(range))
     }
 
@@ -308,7 +308,7 @@ impl KernelCache {
     }
 
     /// Begins to invalidate the pages of each open file, because this node has no lease. OPEN waits for the lease.
-    pub fn begin_invalidating_open_files(self: &Arc<Self>) -> Vec<PageInvalidation> {
+    pub(crate) fn begin_invalidating_open_files(self: &Arc<Self>) -> Vec<PageInvalidation> {
         let nodes = self.table.lock().select(CachedInode::is_open);
         nodes.into_iter().map(|node| self.begin_invalidation(node, ALL, false)).collect()
     }

@@ -3,7 +3,7 @@
 use std::ops::Range;
 
 /// The whole file: the kernel has no larger offset.
-pub const ALL: Range<u64> = 0..i64::MAX.unsigned_abs();
+pub(crate) const ALL: Range<u64> = 0..i64::MAX.unsigned_abs();
 /// A set with more separate ranges is merged into one range that covers them.
 const RANGES_MAX: usize = 256;
 

@@ -28,7 +28,7 @@ fn unless_direct(requester: &Requester, kind: ReadKind) -> ReadKind {
 }
 
 /// A change of a file's content that bypasses the page cache. Drop it just before the reply.
-pub struct Overwrite<'a> {
+pub(crate) struct Overwrite<'a> {
     coherence: &'a Coherence,
     node: FuseNodeId,
     privileges_dropped: u64,
@@ -50,7 +50,7 @@ impl Drop for Overwrite<'_> {
 impl Coherence {
     /// Waits for the background invalidation of the file's stale tail. Await this before a reply that carries a file's
     /// size, except in the request that set the size: the kernel holds back writeback during that one.
-    pub async fn await_tail(&self, node: FuseNodeId) -> Result<(), Errno> {
+    pub(crate) async fn await_tail(&self, node: FuseNodeId) -> Result<(), Errno> {
         match self.shared() {
             Some(cache) => cache.await_tail(node).await,
             None => Ok(()),
@@ -58,14 +58,14 @@ impl Coherence {
     }
 
     /// Await this between a truncation and its reply.
-    pub async fn after_truncation(&self, node: FuseNodeId, size: u64) {
+    pub(crate) async fn after_truncation(&self, node: FuseNodeId, size: u64) {
         if let Some(cache) = self.shared() {
             cache.drop_truncated_page(node, size).await;
         }
     }
 
     /// Serves READ.
-    pub async fn read(
+    pub(crate) async fn read(
         &self,
         requester: &Requester,
         ino: InodeNo,
@@ -170,7 +170,7 @@ impl Coherence {
     }
 
     /// Has the kernel write back all dirty mappings, and waits for that. sync(2) may only have started the writeback.
-    pub async fn write_back_all_mappings(&self) {
+    pub(crate) async fn write_back_all_mappings(&self) {
         match (&self.policy, self.kernel.get()) {
             (CachePolicy::Shared(cache), _) => cache.write_back_all_mappings().await,
             (CachePolicy::Unshared(unshared), Some(kernel)) => unshared.write_back_all_mappings(&**kernel).await,
@@ -197,7 +197,7 @@ impl Coherence {
     }
 
     /// Whether a mapping has changed the file. msync(2) arrives as fdatasync(2), and must make the new mtime durable.
-    pub fn has_writeback(&self, node: FuseNodeId) -> bool {
+    pub(crate) fn has_writeback(&self, node: FuseNodeId) -> bool {
         match &self.policy {
             CachePolicy::Unshared(unshared) => unshared.written_back.lock().contains(&node),
             CachePolicy::Shared(cache) => cache.has_writeback(node) && !mutant!(LoseMappedMtime),
@@ -205,14 +205,14 @@ impl Coherence {
     }
 
     /// Invalidates `range`, and keeps it out of the page cache until the result is dropped.
-    pub async fn exclude_pages(&self, node: FuseNodeId, range: Range<u64>) -> Option<PageInvalidation> {
+    pub(crate) async fn exclude_pages(&self, node: FuseNodeId, range: Range<u64>) -> Option<PageInvalidation> {
         let cache = self.shared().filter(|_| !mutant!(KeepOverwrittenPages))?;
         Some(cache.exclude(node, range).await)
     }
 
     /// Begins a request that may extend the file to `end`, and that changes `excluded` without going through the page
     /// cache.
-    pub async fn begin_overwrite(
+    pub(crate) async fn begin_overwrite(
         &self,
         requester: &Requester,
         node: FuseNodeId,
@@ -240,7 +240,7 @@ impl Coherence {
     }
 
     /// Serves WRITE.
-    pub async fn write(
+    pub(crate) async fn write(
         &self,
         requester: &Requester,
         ino: InodeNo,
@@ -305,7 +305,7 @@ impl Coherence {
     }
 
     /// Drops pages in the background, such as those of a write-through that fails without having been executed.
-    pub fn discard_pages(&self, node: FuseNodeId, range: &Range<u64>) {
+    pub(crate) fn discard_pages(&self, node: FuseNodeId, range: &Range<u64>) {
         if let Some(cache) = self.shared() {
             cache.discard_unwritten(node, range);
         }

@@ -35,7 +35,7 @@ const PROBES_MAX: usize = 4;
 
 /// A request whose thread holds the kernel's inode lock until the reply. Dropping this settles the file's zeroings.
 #[derive(Debug)]
-pub struct InodeLockHolder<'a>(&'a KernelCache, FuseNodeId);
+pub(crate) struct InodeLockHolder<'a>(&'a KernelCache, FuseNodeId);
 
 impl Drop for InodeLockHolder<'_> {
     fn drop(&mut self) {
@@ -61,7 +61,7 @@ fn may_be_zeroed(offset: u64, data: &[u8], part: &Range<u64>) -> bool {
 
 impl Coherence {
     /// Begins a request that the kernel sends with the inode lock held. Drop the result just before the reply.
-    pub fn hold_inode_lock(&self, node: FuseNodeId) -> Option<InodeLockHolder<'_>> {
+    pub(crate) fn hold_inode_lock(&self, node: FuseNodeId) -> Option<InodeLockHolder<'_>> {
         let cache = self.shared().filter(|_| self.may_write_through())?;
         if !cache.file_matches(node, |file| file.mappers > 0) {
             return None;

@@ -72,11 +72,11 @@ impl Witness {
     }
 
     /// See [`SignallingLocks::on_event`].
-    pub fn on_event(&self, event: &Output) -> bool {
+    pub(crate) fn on_event(&self, event: &Output) -> bool {
         self.locks.on_event(event)
     }
 
-    pub fn close(&self) {
+    pub(crate) fn close(&self) {
         self.locks.close();
     }
 
@@ -90,7 +90,7 @@ impl Witness {
     }
 
     /// Runs an F_GETLK. A free range counts as a use, because programs such as QEMU exclude each other by tests.
-    pub async fn test(
+    pub(crate) async fn test(
         &self,
         (node, lock): (FuseNodeId, AdvisoryLock),
         test: impl Future<Output = Result<Option<AdvisoryLock>, Errno>>,

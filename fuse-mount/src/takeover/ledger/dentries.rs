@@ -15,7 +15,7 @@ const NAME: usize = 3;
 
 /// One daemon's access to the dentries of a ledger.
 #[derive(Debug)]
-pub struct DentryStore {
+pub(crate) struct DentryStore {
     ledger: Arc<Ledger>,
     is_closed: RwLock<bool>,
 }
@@ -30,7 +30,7 @@ pub struct StoredDentry {
 
 impl DentryStore {
     /// Opens the store, and returns it with the dentries of earlier daemons.
-    pub fn open(ledger: &Arc<Ledger>) -> (Arc<Self>, Vec<StoredDentry>) {
+    pub(crate) fn open(ledger: &Arc<Ledger>) -> (Arc<Self>, Vec<StoredDentry>) {
         let store = Arc::new(Self { ledger: Arc::clone(ledger), is_closed: RwLock::new(false) });
         let mut dentries = Vec::new();
         for table in [LedgerTable::Dentries, LedgerTable::WideDentries] {
@@ -41,17 +41,17 @@ impl DentryStore {
     }
 
     /// Leaves all records to the next daemon.
-    pub fn close(&self) {
+    pub(crate) fn close(&self) {
         *self.is_closed.write() = true;
     }
 
-    pub fn count(self: &Arc<Self>) -> usize {
+    pub(crate) fn count(self: &Arc<Self>) -> usize {
         Arc::strong_count(self) - 1
     }
 
     /// Records a dentry. `target` is its inode and generation, or `None` for a negative one. Returns `None` if the
     /// store is closed.
-    pub fn insert(
+    pub(crate) fn insert(
         self: &Arc<Self>,
         (parent, name): (FuseNodeId, &[u8]),
         target: Option<(FuseNodeId, u64)>,
@@ -87,12 +87,12 @@ impl StoredDentry {
     }
 
     /// Sets a target that no directory entry has, so that a later comparison finds the dentry stale.
-    pub fn mark_stale(&self) {
+    pub(crate) fn mark_stale(&self) {
         self.record.set(TARGET, u64::MAX);
     }
 
     /// Records another dentry with the same target.
-    pub fn copy_to(&self, name: (FuseNodeId, &[u8])) -> Option<Arc<Self>> {
+    pub(crate) fn copy_to(&self, name: (FuseNodeId, &[u8])) -> Option<Arc<Self>> {
         self.store.insert(name, self.target())
     }
 }

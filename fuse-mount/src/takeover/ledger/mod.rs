@@ -35,7 +35,7 @@ use rustix::mount::{FsMountFlags, FsOpenFlags, MountAttrFlags, fsconfig_create, 
 
 use crate::previous_release;
 
-pub use dentries::{DentryStore, StoredDentry};
+pub(crate) use dentries::{DentryStore, StoredDentry};
 pub(super) use requests::{RequestSlot, state};
 
 const CHUNK_BYTES: usize = 256 << 10;
@@ -228,7 +228,7 @@ impl Ledger {
     ///
     /// # Errors
     /// Those of memfd_create(2) and mmap(2).
-    pub fn create() -> io::Result<Self> {
+    pub(crate) fn create() -> io::Result<Self> {
         let create = |name| memfd_create(name, MemfdFlags::CLOEXEC).map(File::from);
         Self::create_in([create("lunfs-ledger")?, create("lunfs-spill")?])
     }
@@ -354,7 +354,7 @@ impl Ledger {
         Durable::from_words(std::array::from_fn(|word| self.header.get(HeaderField::Durable as usize + word)))
     }
 
-    pub fn set_durable(&self, durable: Durable) {
+    pub(crate) fn set_durable(&self, durable: Durable) {
         let words = durable.to_words();
         let first = HeaderField::Durable as usize;
         // Words 0 and 3 are the keys of two groups, and word 0 covers both. A key is cleared before its group is
@@ -370,7 +370,7 @@ impl Ledger {
     }
 
     /// Raises a field to at least `value`.
-    pub fn raise(&self, field: HeaderField, value: u64) {
+    pub(crate) fn raise(&self, field: HeaderField, value: u64) {
         if let Some(word) = self.header.0.get(field as usize) {
             word.fetch_max(value, Ordering::AcqRel);
         }

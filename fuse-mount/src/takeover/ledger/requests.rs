@@ -200,7 +200,7 @@ impl Ledger {
     }
 
     /// The ID of the latest request, or 0.
-    pub fn last_request(&self) -> u64 {
+    pub(crate) fn last_request(&self) -> u64 {
         self.requests().last().map_or(0, |slot| slot.unique())
     }
 

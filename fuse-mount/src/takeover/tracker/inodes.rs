@@ -203,7 +203,7 @@ impl Ledger {
     }
 
     /// The IDs of the requests in flight for which the kernel may have locked pages, or a name in `directory`.
-    pub fn locking_requests(&self, directory: FuseNodeId) -> Vec<u64> {
+    pub(crate) fn locking_requests(&self, directory: FuseNodeId) -> Vec<u64> {
         let is_locking = |slot: &RequestSlot| {
             slot.locks_pages()
                 || slot.is_writeback()

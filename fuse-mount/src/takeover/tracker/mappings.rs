@@ -64,7 +64,7 @@ impl MappingRecovery {
 
 impl Tracker {
     /// Handles the failure of a peer after `epoch`, before any of its glocks is granted to another node.
-    pub fn on_peer_failed(self: &Arc<Self>, epoch: u64) {
+    pub(crate) fn on_peer_failed(self: &Arc<Self>, epoch: u64) {
         let inodes = self.inodes.lock();
         let locked = inodes.locked_files();
         let mut recovery = self.mapping_recovery.lock();
@@ -93,7 +93,7 @@ impl Tracker {
     }
 
     /// Starts the last part of the recovery window, once all failed nodes have been recovered.
-    pub fn on_peers_recovered(&self) {
+    pub(crate) fn on_peers_recovered(&self) {
         let mut recovery = self.mapping_recovery.lock();
         recovery.until = recovery.until.min(self.now() + WINDOW_AFTER_RECOVERY);
     }

@@ -51,8 +51,10 @@ use super::ledger::{HeaderField, Ledger, RequestSlot, state};
 use crate::programs::processes::DeviceNumber;
 use crate::programs::{Authors, ThreadCache};
 use crate::takeover::{DirectoryWatch, PeerLosses, SurvivorLocks, TrackedService, TrackerHost};
+pub(crate) use inodes::inventory::Inventory;
+pub use inodes::listed_inodes;
+pub use inodes::unsettled::unsettled_loss;
 pub(super) use inodes::{has_unsynced, mark_unwritten};
-pub use inodes::{inventory::Inventory, listed_inodes, unsettled::unsettled_loss};
 use mappings::MappingRecovery;
 use refused::RefusedPrograms;
 
@@ -216,7 +218,7 @@ impl Tracker {
     }
 
     /// The service's handles must be greater than this, by less than 2^43.
-    pub fn first_handle(ledger: &Ledger) -> u64 {
+    pub(crate) fn first_handle(ledger: &Ledger) -> u64 {
         (ledger.get(HeaderField::Incarnation) << INCARNATION_SHIFT) & !DIRECTORY
     }
 
@@ -392,7 +394,7 @@ impl Tracker {
     }
 
     /// Records whether each change is durable when it completes, as the node reports by `on_synchronous`.
-    pub fn set_synchronous(&self, is_synchronous: bool) {
+    pub(crate) fn set_synchronous(&self, is_synchronous: bool) {
         self.review_all();
         self.is_synchronous.store(is_synchronous, Ordering::SeqCst);
     }

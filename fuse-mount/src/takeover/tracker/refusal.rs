@@ -38,7 +38,7 @@ pub(super) fn refresh_pause(scan: Duration) -> Duration {
 
 impl Tracker {
     /// Starts `work` on a thread that may block on `/proc`.
-    pub fn inspect<T: Send + 'static>(
+    pub(crate) fn inspect<T: Send + 'static>(
         self: &Arc<Self>,
         work: impl FnOnce(&Self) -> T + Send + 'static,
     ) -> oneshot::Receiver<T> {
@@ -123,7 +123,7 @@ impl Tracker {
         self.refusal_ended.send_replace(());
     }
 
-    pub fn is_refusing(&self) -> bool {
+    pub(crate) fn is_refusing(&self) -> bool {
         self.ledger.get(HeaderField::Refusal) != 0
     }
 

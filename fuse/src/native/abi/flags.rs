@@ -56,53 +56,53 @@ pub mod init {
     }
 
     /// The names of the bits that are set, for logs.
-    pub fn names(bits: u64) -> Vec<&'static str> {
+    pub(crate) fn names(bits: u64) -> Vec<&'static str> {
         NAMES.iter().filter(|(bit, _)| bits & bit != 0).map(|(_, name)| *name).collect()
     }
 }
 
 /// `valid` of SETATTR: which fields are to be set.
 pub mod setattr {
-    pub const MODE: u32 = 1 << 0;
-    pub const UID: u32 = 1 << 1;
-    pub const GID: u32 = 1 << 2;
-    pub const SIZE: u32 = 1 << 3;
-    pub const ATIME: u32 = 1 << 4;
-    pub const MTIME: u32 = 1 << 5;
-    pub const FH: u32 = 1 << 6;
-    pub const ATIME_NOW: u32 = 1 << 7;
-    pub const MTIME_NOW: u32 = 1 << 8;
-    pub const LOCKOWNER: u32 = 1 << 9;
-    pub const CTIME: u32 = 1 << 10;
-    pub const KILL_SUIDGID: u32 = 1 << 11;
+    pub(crate) const MODE: u32 = 1 << 0;
+    pub(crate) const UID: u32 = 1 << 1;
+    pub(crate) const GID: u32 = 1 << 2;
+    pub(crate) const SIZE: u32 = 1 << 3;
+    pub(crate) const ATIME: u32 = 1 << 4;
+    pub(crate) const MTIME: u32 = 1 << 5;
+    pub(crate) const FH: u32 = 1 << 6;
+    pub(crate) const ATIME_NOW: u32 = 1 << 7;
+    pub(crate) const MTIME_NOW: u32 = 1 << 8;
+    pub(crate) const LOCKOWNER: u32 = 1 << 9;
+    pub(crate) const CTIME: u32 = 1 << 10;
+    pub(crate) const KILL_SUIDGID: u32 = 1 << 11;
 }
 
 /// `getattr_flags` of GETATTR and STATX.
 pub mod getattr {
     /// The request has a file handle.
-    pub const FH: u32 = 1 << 0;
+    pub(crate) const FH: u32 = 1 << 0;
 }
 
 /// `open_flags` of the requests OPEN and CREATE.
 pub mod open_request {
-    pub const KILL_SUIDGID: u32 = 1 << 0;
+    pub(crate) const KILL_SUIDGID: u32 = 1 << 0;
 }
 
 /// `open_flags` of the replies to OPEN and CREATE.
 pub mod open {
-    pub const DIRECT_IO: u32 = 1 << 0;
-    pub const KEEP_CACHE: u32 = 1 << 1;
-    pub const NONSEEKABLE: u32 = 1 << 2;
-    pub const CACHE_DIR: u32 = 1 << 3;
-    pub const STREAM: u32 = 1 << 4;
-    pub const NOFLUSH: u32 = 1 << 5;
-    pub const PARALLEL_DIRECT_WRITES: u32 = 1 << 6;
-    pub const PASSTHROUGH: u32 = 1 << 7;
+    pub(crate) const DIRECT_IO: u32 = 1 << 0;
+    pub(crate) const KEEP_CACHE: u32 = 1 << 1;
+    pub(crate) const NONSEEKABLE: u32 = 1 << 2;
+    pub(crate) const CACHE_DIR: u32 = 1 << 3;
+    pub(crate) const STREAM: u32 = 1 << 4;
+    pub(crate) const NOFLUSH: u32 = 1 << 5;
+    pub(crate) const PARALLEL_DIRECT_WRITES: u32 = 1 << 6;
+    pub(crate) const PASSTHROUGH: u32 = 1 << 7;
 }
 
 /// `read_flags` of READ.
 pub mod read {
-    pub const LOCKOWNER: u32 = 1 << 1;
+    pub(crate) const LOCKOWNER: u32 = 1 << 1;
 }
 
 /// `write_flags` of WRITE.
@@ -110,75 +110,75 @@ pub mod write {
     /// The write is a writeback from the page cache.
     pub const CACHE: u32 = 1 << 0;
     pub const LOCKOWNER: u32 = 1 << 1;
-    pub const KILL_SUIDGID: u32 = 1 << 2;
+    pub(crate) const KILL_SUIDGID: u32 = 1 << 2;
 }
 
 /// `release_flags` of RELEASE.
 pub mod release {
-    pub const FLUSH: u32 = 1 << 0;
-    pub const FLOCK_UNLOCK: u32 = 1 << 1;
+    pub(crate) const FLUSH: u32 = 1 << 0;
+    pub(crate) const FLOCK_UNLOCK: u32 = 1 << 1;
 }
 
 /// `fsync_flags` of FSYNC and FSYNCDIR.
 pub mod fsync {
-    pub const FDATASYNC: u32 = 1 << 0;
+    pub(crate) const FDATASYNC: u32 = 1 << 0;
 }
 
 /// `lk_flags` of GETLK, SETLK and SETLKW.
 pub mod lock {
     /// The lock comes from flock(2), not from fcntl(2).
-    pub const FLOCK: u32 = 1 << 0;
+    pub(crate) const FLOCK: u32 = 1 << 0;
 }
 
 /// `setxattr_flags` of SETXATTR.
 pub mod setxattr {
-    pub const ACL_KILL_SGID: u32 = 1 << 0;
+    pub(crate) const ACL_KILL_SGID: u32 = 1 << 0;
 }
 
 /// `flags` of IOCTL.
 pub mod ioctl {
-    pub const COMPAT: u32 = 1 << 0;
-    pub const UNRESTRICTED: u32 = 1 << 1;
-    pub const RETRY: u32 = 1 << 2;
-    pub const IS_32BIT: u32 = 1 << 3;
-    pub const DIR: u32 = 1 << 4;
-    pub const COMPAT_X32: u32 = 1 << 5;
+    pub(crate) const COMPAT: u32 = 1 << 0;
+    pub(crate) const UNRESTRICTED: u32 = 1 << 1;
+    pub(crate) const RETRY: u32 = 1 << 2;
+    pub(crate) const IS_32BIT: u32 = 1 << 3;
+    pub(crate) const DIR: u32 = 1 << 4;
+    pub(crate) const COMPAT_X32: u32 = 1 << 5;
     /// The maximum number of buffers of one ioctl, input and output together.
-    pub const BUFFERS_MAX: u32 = 256;
+    pub(crate) const BUFFERS_MAX: u32 = 256;
 }
 
 /// `flags` of POLL.
 pub mod poll {
-    pub const SCHEDULE_NOTIFY: u32 = 1 << 0;
+    pub(crate) const SCHEDULE_NOTIFY: u32 = 1 << 0;
 }
 
 /// `flags` of attributes.
 pub mod attr {
-    pub const SUBMOUNT: u32 = 1 << 0;
-    pub const DAX: u32 = 1 << 1;
+    pub(crate) const SUBMOUNT: u32 = 1 << 0;
+    pub(crate) const DAX: u32 = 1 << 1;
 }
 
 /// `flags` of SETUPMAPPING.
 pub mod mapping {
-    pub const WRITE: u64 = 1 << 0;
-    pub const READ: u64 = 1 << 1;
+    pub(crate) const WRITE: u64 = 1 << 0;
+    pub(crate) const READ: u64 = 1 << 1;
 }
 
 /// `flags` of the notification `INVAL_ENTRY`.
 pub mod inval_entry {
     /// The kernel revalidates the dentry at its next use instead of dropping it.
-    pub const EXPIRE_ONLY: u32 = 1 << 0;
+    pub(crate) const EXPIRE_ONLY: u32 = 1 << 0;
 }
 
 /// Kinds of notifications.
 pub mod notify {
-    pub const POLL: i32 = 1;
-    pub const INVAL_INODE: i32 = 2;
-    pub const INVAL_ENTRY: i32 = 3;
-    pub const STORE: i32 = 4;
-    pub const RETRIEVE: i32 = 5;
-    pub const DELETE: i32 = 6;
-    pub const RESEND: i32 = 7;
-    pub const INC_EPOCH: i32 = 8;
-    pub const PRUNE: i32 = 9;
+    pub(crate) const POLL: i32 = 1;
+    pub(crate) const INVAL_INODE: i32 = 2;
+    pub(crate) const INVAL_ENTRY: i32 = 3;
+    pub(crate) const STORE: i32 = 4;
+    pub(crate) const RETRIEVE: i32 = 5;
+    pub(crate) const DELETE: i32 = 6;
+    pub(crate) const RESEND: i32 = 7;
+    pub(crate) const INC_EPOCH: i32 = 8;
+    pub(crate) const PRUNE: i32 = 9;
 }

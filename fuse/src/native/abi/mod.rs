@@ -10,22 +10,22 @@ pub mod replies;
 pub mod requests;
 
 /// The major version of the protocol.
-pub const MAJOR: u32 = 7;
+pub(crate) const MAJOR: u32 = 7;
 /// The newest supported minor version.
-pub const MINOR: u32 = 45;
+pub(crate) const MINOR: u32 = 45;
 /// The oldest supported minor version, that of Linux 5.4. Older ones have structures of other sizes.
-pub const MINOR_OLDEST: u32 = support::features::FUSE_MINOR_OLDEST;
+pub(crate) const MINOR_OLDEST: u32 = support::features::FUSE_MINOR_OLDEST;
 
 /// The bit of a request ID that marks an INTERRUPT. The other bits are the ID of the interrupted request.
 pub const UNIQUE_INTERRUPT: u64 = 1;
 /// The bit of a request ID that marks a resent request, which may have crashed an earlier server. It is part of the ID.
-pub const UNIQUE_RESEND: u64 = 1 << 63;
+pub(crate) const UNIQUE_RESEND: u64 = 1 << 63;
 
 /// Smallest buffer that may be used for reading requests, in bytes.
-pub const READ_BUFFER_MIN_BYTES: usize = 8192;
+pub(crate) const READ_BUFFER_MIN_BYTES: usize = 8192;
 
 /// The alignment of records in replies and extensions, in bytes.
-pub const RECORD_ALIGN_BYTES: usize = 8;
+pub(crate) const RECORD_ALIGN_BYTES: usize = 8;
 
 /// Checks the sizes of structures.
 macro_rules! sizes {

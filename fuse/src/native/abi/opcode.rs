@@ -9,7 +9,7 @@ macro_rules! opcodes {
         impl Opcode {
             $( pub const $name: Self = Self($number); )*
             /// All declared opcodes.
-            pub const ALL: &[Self] = &[$( Self::$name ),*];
+            pub(crate) const ALL: &[Self] = &[$( Self::$name ),*];
 
             /// The opcode's name in fuse.h, without the prefix.
             pub const fn name(self) -> &'static str {

@@ -15,7 +15,8 @@ use std::time::Duration;
 use process::ActionOutput;
 
 use super::{FenceError, FenceMethod, Target};
-pub use set::{AgentRejection, AgentSet, CheckedAgents, Options};
+pub use set::AgentSet;
+pub(crate) use set::{AgentRejection, CheckedAgents, Options};
 
 const NAME: &str = "fence agent";
 /// The exit status of the action `status` when the machine is off.

@@ -9,7 +9,7 @@ use super::metadata::{Metadata, canonical};
 use super::{AgentFence, FenceError, FenceMethod, NAME, STATUS_OFF, Target, process};
 
 /// Names and values of agent options.
-pub type Options = Vec<(String, String)>;
+pub(crate) type Options = Vec<(String, String)>;
 
 /// Limit for the action `metadata`, which needs no network.
 const METADATA_TIMEOUT: Duration = Duration::from_secs(60);
@@ -36,7 +36,7 @@ impl std::fmt::Debug for AgentSet {
 
 /// Why an [`AgentSet`] has failed its checks.
 #[derive(Debug)]
-pub enum AgentRejection {
+pub(crate) enum AgentRejection {
     /// The agent reports a running machine as off. Releases up to 0.3.0 accepted it.
     Ineffective(FenceError),
     /// The program is missing or unsuitable in another way, or the options are wrong.
@@ -52,7 +52,7 @@ impl From<FenceError> for AgentRejection {
 impl AgentRejection {
     /// The reason.
     #[must_use]
-    pub fn into_error(self) -> FenceError {
+    pub(crate) fn into_error(self) -> FenceError {
         let (Self::Ineffective(error) | Self::Invalid(error)) = self;
         error
     }
@@ -79,7 +79,7 @@ impl AgentSet {
     ///
     /// # Errors
     /// As [`Self::check`].
-    pub fn examine(&self) -> Result<CheckedAgents, AgentRejection> {
+    pub(crate) fn examine(&self) -> Result<CheckedAgents, AgentRejection> {
         let mut set = self.clone();
         set.common.program = process::locate(Path::new(&self.common.program)).map_err(unusable)?.into();
         let query = AgentFence { options: Vec::new(), timeout: METADATA_TIMEOUT, ..set.common.clone() };
@@ -194,19 +194,19 @@ pub struct CheckedAgents {
 impl CheckedAgents {
     /// Whether the agent described itself. Otherwise it is unknown whether it is a power agent that uses `plug`.
     #[must_use]
-    pub const fn has_metadata(&self) -> bool {
+    pub(crate) const fn has_metadata(&self) -> bool {
         self.has_metadata
     }
 
     /// Whether the agent is only as safe as the watchdog of the fenced machine.
     #[must_use]
-    pub const fn relies_on_watchdog(&self) -> bool {
+    pub(crate) const fn relies_on_watchdog(&self) -> bool {
         self.relies_on_watchdog
     }
 
     /// Whether the configuration says which machine runs the node with this name.
     #[must_use]
-    pub fn covers(&self, node: &str) -> bool {
+    pub(crate) fn covers(&self, node: &str) -> bool {
         // A name comes from the disk, and agents take a plug with commas for several machines.
         let is_plain = !node.is_empty() && !node.contains(',');
         if self.set.nodes.is_empty() { is_plain } else { self.set.nodes.contains_key(node) }
@@ -233,7 +233,7 @@ impl CheckedAgents {
 
     /// Whether the machine of `target` is on; `None` if the agent fails. A saved or suspended guest counts as off.
     #[must_use]
-    pub fn is_on(&self, target: &Target) -> Option<bool> {
+    pub(crate) fn is_on(&self, target: &Target) -> Option<bool> {
         let agent = self.of_target(target).ok()?;
         match agent.run("status", Some(&agent.plug_of(target))).ok()?.status.code()? {
             0 => Some(true),
@@ -246,7 +246,7 @@ impl CheckedAgents {
     ///
     /// # Errors
     /// As [`Self::fence`].
-    pub fn switch_off(&self, target: &Target) -> Result<bool, FenceError> {
+    pub(crate) fn switch_off(&self, target: &Target) -> Result<bool, FenceError> {
         self.of_target(target)?.switch_off(target)
     }
 
@@ -254,7 +254,7 @@ impl CheckedAgents {
     ///
     /// # Errors
     /// The agent does not report the machine as off.
-    pub fn verify_off(&self, target: &Target) -> Result<(), FenceError> {
+    pub(crate) fn verify_off(&self, target: &Target) -> Result<(), FenceError> {
         self.of_target(target)?.verify_off(target)
     }
 
@@ -262,7 +262,7 @@ impl CheckedAgents {
     ///
     /// # Errors
     /// The node is not configured, or the agent failed.
-    pub fn switch_on(&self, target: &Target) -> Result<(), FenceError> {
+    pub(crate) fn switch_on(&self, target: &Target) -> Result<(), FenceError> {
         self.switch_on_node(&target.descriptor.name)
     }
 
@@ -270,7 +270,7 @@ impl CheckedAgents {
     ///
     /// # Errors
     /// The same.
-    pub fn switch_on_node(&self, name: &str) -> Result<(), FenceError> {
+    pub(crate) fn switch_on_node(&self, name: &str) -> Result<(), FenceError> {
         let agent = self.of_name(name)?;
         agent.expect_success("on", Some(&agent.plug_named(name))).map(drop)
     }

@@ -13,7 +13,7 @@ use std::time::Duration;
 use toml_edit::{DocumentMut, Item, TableLike, Value};
 
 use super::options::{AGENT_TIMEOUT, Timer};
-pub use super::watchdog_timer::WatchdogChoice;
+pub(crate) use super::watchdog_timer::WatchdogChoice;
 use crate::fence::agent::{AgentFence, AgentSet, Options};
 
 const DIRECTORY: &str = "/etc/lunfs/fence";

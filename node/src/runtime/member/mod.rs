@@ -296,7 +296,7 @@ impl Member {
     }
 
     /// Ready when no peer has a long backlog of unsent messages.
-    pub async fn wait_for_backlog(&self) {
+    pub(crate) async fn wait_for_backlog(&self) {
         // An error means that the backlog was dropped, so there is nothing to wait for.
         self.0.has_long_backlog.clone().wait_for(|has_long_backlog| !has_long_backlog).await.ok();
     }
@@ -362,7 +362,7 @@ impl Member {
     /// Call it after the event `Frozen`, when every write has completed and [`drain`](cluster::times::Times::drain) has
     /// passed since the last failed one. Without this call, the watchdog resets the machine unless the lease is renewed
     /// soon. `until` is from the last `LeaseUntil` that the client has handled; a newer one voids the call.
-    pub fn report_drained(&self, until: Tick) {
+    pub(crate) fn report_drained(&self, until: Tick) {
         self.update(|state| state.is_drained |= state.gate_until == until);
     }
 
@@ -375,7 +375,7 @@ impl Member {
     /// If this machine has just booted: how much longer its peers may take to boot too, before a fence agent powers
     /// them off.
     #[must_use]
-    pub fn boot_grace(&self) -> Option<Duration> {
+    pub(crate) fn boot_grace(&self) -> Option<Duration> {
         self.0.fencer.boot_grace()
     }
 

@@ -11,7 +11,7 @@ use crate::engine::probe::Datagram;
 impl Member {
     /// Follows [`Engine::service_deadline`](cluster::engine::Engine::service_deadline).
     #[must_use]
-    pub fn service_deadline(&self) -> watch::Receiver<Tick> {
+    pub(crate) fn service_deadline(&self) -> watch::Receiver<Tick> {
         self.0.service_deadline.subscribe()
     }
 

@@ -9,26 +9,26 @@ use parking_lot::Mutex;
 use super::{FuseNodeId, LOOKUPS, Ledger, LedgerRecord, LedgerTable};
 
 #[derive(Debug)]
-pub struct Inventory {
+pub(crate) struct Inventory {
     ledger: Arc<Ledger>,
     records: Mutex<HashMap<FuseNodeId, LedgerRecord>>,
 }
 
 impl Inventory {
-    pub fn new(ledger: Arc<Ledger>) -> Self {
+    pub(crate) fn new(ledger: Arc<Ledger>) -> Self {
         let inventory = Self { ledger, records: Mutex::default() };
         inventory.count_lookup(FuseNodeId::ROOT);
         inventory
     }
 
     /// Records that a reply is about to give the kernel a reference to `node`.
-    pub fn count_lookup(&self, node: FuseNodeId) {
+    pub(crate) fn count_lookup(&self, node: FuseNodeId) {
         let mut records = self.records.lock();
         let record = records.entry(node).or_insert_with(|| self.ledger.insert(LedgerTable::Inodes, &[node.0, 0, 0, 0]));
         record.set(LOOKUPS, record.get(LOOKUPS).saturating_add(1));
     }
 
-    pub fn forget(&self, node: FuseNodeId, count: u64) {
+    pub(crate) fn forget(&self, node: FuseNodeId, count: u64) {
         let mut records = self.records.lock();
         match records.get(&node) {
             Some(record) if record.get(LOOKUPS) > count => record.set(LOOKUPS, record.get(LOOKUPS) - count),
