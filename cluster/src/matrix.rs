@@ -10,15 +10,9 @@ use crate::id::{SlotNo, SlotSet};
 /// graphs of 64, which consist of a few groups with a few links missing.
 const STEPS_MAX: u32 = 20_000;
 
-/// The nodes of `alive` that stay: the largest fully connected group. In a tie, the group with the lowest slot wins.
-/// `receives_from(a)` gives the nodes whose datagrams reach `a`; a link counts only if it works in both directions.
-#[must_use]
-pub(crate) fn survivors(alive: SlotSet, receives_from: impl Fn(SlotNo) -> SlotSet) -> SlotSet {
-    best_group(alive, alive, receives_from)
-}
-
-/// As [`survivors`], but among groups of equal size the one with more `preferred` members wins, and then the one with
-/// the node that comes first in `alive`.
+/// The nodes of `alive` that stay: the largest fully connected group. Among groups of equal size the one with more
+/// `preferred` members wins, and then the one with the node that comes first in `alive`. `receives_from(a)` gives the
+/// nodes whose datagrams reach `a`; a link counts only if it works in both directions.
 pub(crate) fn survivors_in_order(
     alive: &[SlotNo],
     preferred: SlotSet,
@@ -103,6 +97,10 @@ mod tests {
 
     fn set(slots: &[u8]) -> SlotSet {
         slots.iter().map(|slot| SlotNo(*slot)).collect()
+    }
+
+    fn survivors(alive: SlotSet, receives_from: impl Fn(SlotNo) -> SlotSet) -> SlotSet {
+        survivors_in_order(&Vec::from_iter(alive.iter()), alive, receives_from)
     }
 
     fn survivors_of(alive: &[u8], links: &[(u8, u8)]) -> SlotSet {

@@ -3,7 +3,6 @@
 #[macro_use(invariant, mutant)]
 extern crate mutant;
 
-pub mod flock;
 mod invariant;
 pub mod lockspace;
 mod mode;

@@ -422,18 +422,6 @@ impl<'v> Stage<'v> {
         Ok(())
     }
 
-    /// Stages the block of journaled file data at `addr`, and returns it for changing.
-    ///
-    /// # Errors
-    /// Read errors.
-    pub(crate) async fn edit_jdata(&mut self, addr: BlockAddr) -> Result<&mut [u8], FsError> {
-        if !self.blocks.contains_key(&addr) {
-            let image = self.committed().data(addr).await?;
-            self.put(addr, image, LogClass::Jdata);
-        }
-        Ok(self.staged(addr))
-    }
-
     /// Stages a new block of journaled file data.
     pub(crate) fn create_jdata(&mut self, addr: BlockAddr, image: BlockImage) {
         self.put(addr, image, LogClass::Jdata);

@@ -178,7 +178,7 @@ impl Plan {
     }
 
     /// Blocks in use of the resource group with this number.
-    #[must_use]
+    #[cfg(test)]
     pub(crate) fn used_in_rgrp(&self, number: u64) -> u64 {
         match number.cmp(&u64::from(self.journals)) {
             std::cmp::Ordering::Less => self.node_files.blocks(),

@@ -55,13 +55,6 @@ impl<T: Clone + Send + 'static> CachedQuery<T> {
         self.finish()
     }
 
-    /// A fresh result, or the previous one if the query has timed out.
-    #[must_use]
-    pub(crate) fn get_or_last(&self) -> Option<T> {
-        self.refresh();
-        self.finish_or_last()
-    }
-
     /// As [`Self::get`] after an earlier [`Self::refresh`]. It starts no second query, whose time would add to the wait.
     pub(crate) fn finish(&self) -> Option<T> {
         let (is_fresh, value) = self.wait()?;
@@ -113,11 +106,15 @@ mod tests {
             counted.fetch_add(1, Ordering::Relaxed);
             receiver.lock().recv().ok()
         });
-        assert_eq!((cached.get(), cached.get_or_last()), (None, None));
+        let get_or_last = || {
+            cached.refresh();
+            cached.finish_or_last()
+        };
+        assert_eq!((cached.get(), get_or_last()), (None, None));
         sender.send(1).unwrap();
-        while cached.get_or_last().is_none() {}
+        while get_or_last().is_none() {}
         while cached.get().is_some() {}
-        assert_eq!((cached.get(), cached.get_or_last()), (None, Some(Some(1))));
+        assert_eq!((cached.get(), get_or_last()), (None, Some(Some(1))));
         assert!(calls.load(Ordering::Relaxed) <= 2);
     }
 }

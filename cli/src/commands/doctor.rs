@@ -6,7 +6,7 @@ use std::process::ExitCode;
 
 use clap::Args;
 use daemon::system::options::Options;
-use inspect::doctor::{Finding, Verdict, examine_host, examine_with};
+use inspect::doctor::{Finding, Verdict, examine, examine_host};
 use monitor::Part;
 use mounts::client::ResolvedSpec;
 use node::error::one_line;
@@ -56,7 +56,7 @@ fn check_volume(out: &mut Printer, spec: &Path) -> anyhow::Result<bool> {
         ResolvedSpec::Mounted(daemon) => (daemon.device().to_owned(), Some(daemon)),
         ResolvedSpec::Device(path) => (path, None),
     };
-    let findings = examine_with(&path, daemon.as_ref(), judge_options)?;
+    let findings = examine(&path, daemon.as_ref(), judge_options)?;
     out.field("device", escape(path.as_os_str().as_encoded_bytes()))?;
     out.field("mounted_here", daemon.is_some())?;
     Ok(show(out, &findings)?)

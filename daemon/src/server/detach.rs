@@ -116,12 +116,7 @@ impl Reporter {
     ///
     /// # Errors
     /// The standard descriptors cannot be redirected.
-    pub(crate) fn of_daemon() -> io::Result<Self> {
-        Self::of_daemon_keeping(&[])
-    }
-
-    /// As [`Self::of_daemon`], but leaves the inherited descriptors in `kept` open.
-    pub(super) fn of_daemon_keeping(kept: &[i32]) -> io::Result<Self> {
+    pub(super) fn of_daemon(kept: &[i32]) -> io::Result<Self> {
         close_inherited(kept);
         lift_resource_limits();
         let pipe = File::from(io::stdout().as_fd().try_clone_to_owned()?);

@@ -145,7 +145,7 @@ pub fn run_as_daemon(request: &MountRequest) -> u8 {
     let inherited = backoff.and_then(|_| takeover::descriptors());
     let claim = inherited.and_then(|_| crate::guardian::claim::inherited());
     let kept = Vec::from_iter(inherited.into_iter().flatten().chain(claim));
-    let Ok(mut reporter) = Reporter::of_daemon_keeping(&kept) else { return status::SYSTEM };
+    let Ok(mut reporter) = Reporter::of_daemon(&kept) else { return status::SYSTEM };
     support::log::start(false);
     mounts::login_session::leave();
     let result = if let Some(backoff) = backoff {

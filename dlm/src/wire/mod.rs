@@ -129,12 +129,6 @@ impl Frames {
         }
         self.closed.pop_front()
     }
-
-    /// Whether there is nothing to send.
-    #[must_use]
-    pub(crate) fn is_empty(&self) -> bool {
-        self.count == 0 && self.closed.is_empty()
-    }
 }
 
 #[cfg(test)]
@@ -180,6 +174,6 @@ mod tests {
             count += 1;
         }
         assert_eq!((total, count), (100_000, 2));
-        assert!(frames.is_empty());
+        assert!(frames.pop().is_none());
     }
 }

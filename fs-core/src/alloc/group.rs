@@ -217,14 +217,9 @@ impl Loaded {
         best.filter(|(_, len)| *len > 0)
     }
 
-    /// Removes a run from the available blocks. With `window`, the blocks after it become a window for `owner`.
-    pub(crate) fn take(&mut self, index: u32, len: u32, owner: InodeNo, window: bool) {
-        self.take_with_window(index, len, owner, if window { WINDOW_BLOCKS } else { 0 }, WindowKind::Lasting);
-    }
-
-    /// As [`Loaded::take`], with a window of `blocks`. If the run lies in a window of `owner`, the rest of that window
-    /// stays.
-    pub(super) fn take_with_window(&mut self, index: u32, len: u32, owner: InodeNo, blocks: u32, kind: WindowKind) {
+    /// Removes a run from the available blocks. The `blocks` after it become a window for `owner`. If the run lies in a
+    /// window of `owner`, the rest of that window stays.
+    pub(super) fn take(&mut self, index: u32, len: u32, owner: InodeNo, blocks: u32, kind: WindowKind) {
         let own = self.windows.range(..=index).next_back().map(|(_, window)| *window);
         let own = own.filter(|window| window.owner == owner && window.end > index);
         let blocks = blocks.max(own.map_or(0, |window| window.end.saturating_sub(index + len)));
@@ -283,7 +278,7 @@ mod tests {
         for _ in 0..32 {
             for (owner, goal) in &mut goals {
                 let (index, len) = group.find(*goal, 1, *owner, true).unwrap();
-                group.take(index, len, *owner, true);
+                group.take(index, len, *owner, WINDOW_BLOCKS, WindowKind::Lasting);
                 breaks += u32::from(index != *goal);
                 *goal = index + len;
             }
@@ -296,8 +291,8 @@ mod tests {
         let (file, next) = (InodeNo::new(5).unwrap(), InodeNo::new(6).unwrap());
         for (blocks, kind, gap) in [(9, WindowKind::Unchanged, 0), (100, WindowKind::Lasting, WINDOW_BLOCKS)] {
             let mut group = group(0..1000);
-            group.take_with_window(0, 1, file, WINDOW_BLOCKS, WindowKind::SmallFile);
-            group.take_with_window(1, blocks, file, WINDOW_BLOCKS, kind);
+            group.take(0, 1, file, WINDOW_BLOCKS, WindowKind::SmallFile);
+            group.take(1, blocks, file, WINDOW_BLOCKS, kind);
             group.end_windows_of_small_files();
             assert_eq!(group.find(0, 1, next, true), Some((1 + blocks + gap, 1)));
         }
@@ -307,7 +302,7 @@ mod tests {
     fn window_is_usable_by_other_file_only_if_windows_are_ignored() {
         let (a, b) = (InodeNo::new(5).unwrap(), InodeNo::new(6).unwrap());
         let mut group = group(0..20);
-        group.take(0, 1, a, true);
+        group.take(0, 1, a, WINDOW_BLOCKS, WindowKind::Lasting);
         assert_eq!(group.find(0, 1, b, true), None);
         assert_eq!(group.find(0, 1, b, false), Some((1, 1)));
     }

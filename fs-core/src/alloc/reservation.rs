@@ -96,24 +96,12 @@ impl Effort {
 }
 
 impl Rgrps {
-    /// Reserves up to `want` contiguous blocks for `owner`: near `goal` if possible, otherwise in any group, in the
+    /// Reserves contiguous blocks for `request`: near its goal if possible, otherwise in any group, in the
     /// order of `search.rs`. The reservation of a dinode has a generation number. `held` are the glocks of the groups
     /// that the transaction has locked.
     ///
     /// # Errors
     /// `NoSpace` if no group has a free block; `Contended`; errors from reading a group.
-    pub(crate) async fn reserve_compact(
-        &self,
-        goal: BlockAddr,
-        want: u32,
-        owner: InodeNo,
-        purpose: Purpose,
-        held: &[GlockGuard<'_>],
-    ) -> Result<(BlockReservation, GroupLock<'_>), FsError> {
-        self.reserve(AllocRequest::compact(goal, want, owner, purpose), held).await
-    }
-
-    /// As `reserve_compact`, with any layout.
     pub(crate) async fn reserve(
         &self,
         request: AllocRequest,
@@ -259,7 +247,7 @@ impl Rgrps {
             let goal_index = loaded.pool_start(owner).unwrap_or(goal_index);
             let (index, run) = self.find_run(&mut loaded, attempt, request, goal_index)?;
             let len = run.min(want);
-            loaded.take_with_window(index, len, owner, request.window_blocks(run - len), request.window_kind());
+            loaded.take(index, len, owner, request.window_blocks(run - len), request.window_kind());
             let generation = if purpose == Purpose::Dinode { loaded.next_generation() } else { 0 };
             Some(BlockReservation { addr: group.location.block_at(index), group: number, index, len, generation })
         });

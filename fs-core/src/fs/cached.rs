@@ -12,14 +12,6 @@ use crate::volume::atime::{Atime, AtimePolicy};
 
 impl Fs {
     /// Looks up all of `names` in `dir` atomically. It takes no reference, and no glock but that of `dir`.
-    ///
-    /// # Errors
-    /// As [`ops::lookup::resolve`].
-    pub(crate) fn resolve<'a>(&'a self, dir: InodeNo, names: &'a [&'a [u8]]) -> OpFuture<'a, Vec<Option<InodeNo>>> {
-        boxed(move || async move { self.checked(ops::lookup::resolve(&self.volume, dir, names).await).await })
-    }
-
-    /// As [`Fs::resolve`], with the type and the formal number of each inode.
     pub fn links<'a>(&'a self, dir: InodeNo, names: &'a [&'a [u8]]) -> OpFuture<'a, Vec<Option<crate::dir::Link>>> {
         Box::pin(async move {
             if let Some(shipped) = self.try_shipping(dir, || self.ship_links(dir, names)).await {

@@ -81,7 +81,7 @@ impl Fs {
     /// As [`ops::grow::grow`].
     pub fn grow_with(&self, unreported: Unreported) -> OpFuture<'_, u64> {
         Box::pin(async move {
-            let blocks = self.checked(ops::grow::grow_with(&self.volume, unreported).await).await?;
+            let blocks = self.checked(ops::grow::grow(&self.volume, unreported).await).await?;
             Ok(blocks.saturating_mul(self.volume.block_size().bytes_u64()))
         })
     }

@@ -100,7 +100,7 @@ impl Owners {
     }
 
     /// Whether the log may contain blocks of `owner`.
-    #[must_use]
+    #[cfg(test)]
     pub(crate) fn concerns(&self, owner: Owner) -> bool {
         match self {
             Self::These(owners) => owners.contains(&owner),

@@ -35,15 +35,7 @@ const GROWTH_BYTES_MIN: u64 = 1 << 20;
 ///
 /// # Errors
 /// `ReadOnly`, `Frozen`, `Unmounting`; `NotMountable` if a peer may not see the larger device; read and journal errors.
-pub(crate) async fn grow(volume: &Volume) -> Result<u64, FsError> {
-    grow_with(volume, Unreported::Refuse).await
-}
-
-/// As [`grow`], with a choice for peers that do not report their device size.
-///
-/// # Errors
-/// As [`grow`].
-pub(crate) async fn grow_with(volume: &Volume, unreported: Unreported) -> Result<u64, FsError> {
+pub(crate) async fn grow(volume: &Volume, unreported: Unreported) -> Result<u64, FsError> {
     volume.check_writable()?;
     // Excludes mounts, which read the index from the disk without its glock.
     let _mounting = volume.glocks.lock(Name::MOUNT, Mode::Exclusive).await?;

@@ -132,14 +132,6 @@ pub(super) async fn follow_entry(
 ///
 /// # Errors
 /// `NotDirectory`, `NameTooLong`; read errors.
-pub(crate) async fn resolve(
-    volume: &Volume,
-    parent: InodeNo,
-    names: &[&[u8]],
-) -> Result<Vec<Option<InodeNo>>, FsError> {
-    Ok(links(volume, parent, names).await?.into_iter().map(|link| Some(link?.ino)).collect())
-}
-
 pub(crate) async fn links(volume: &Volume, parent: InodeNo, names: &[&[u8]]) -> Result<Vec<Option<Link>>, FsError> {
     let (_guard, dir) = volume.lock_inode(parent, Mode::Shared).await?;
     check_directory(&dir)?;

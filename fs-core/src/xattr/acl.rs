@@ -156,12 +156,6 @@ impl Acl {
         self.entries.len()
     }
 
-    /// Always false, because a valid ACL has at least three entries.
-    #[must_use]
-    pub(crate) fn is_empty(&self) -> bool {
-        self.entries.is_empty()
-    }
-
     fn permissions(&self, subject: AclSubject) -> Option<u32> {
         self.entries.iter().find(|entry| entry.subject == subject).map(|entry| u32::from(entry.permissions))
     }

@@ -50,12 +50,6 @@ impl XattrLocation {
     pub(crate) fn blocks(&self) -> Vec<BlockAddr> {
         self.records.get(self.index).map(|record| record.blocks(&self.image)).unwrap_or_default()
     }
-
-    /// Length of the value, in bytes.
-    #[must_use]
-    pub(crate) fn value_bytes(&self) -> usize {
-        self.records.get(self.index).map_or(0, |record| record.value_bytes)
-    }
 }
 
 /// The blocks of records, in order.

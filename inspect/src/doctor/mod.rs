@@ -87,16 +87,12 @@ fn text(path: &Path) -> String {
     escape(path.as_os_str().as_encoded_bytes())
 }
 
-/// Checks the volume on the device `path`, which `daemon` serves if it is mounted on this host.
-pub(crate) fn examine(path: &Path, daemon: Option<&Daemon>) -> anyhow::Result<Vec<Finding>> {
-    examine_with(path, daemon, |_| Ok(None))
-}
-
 /// Judges the options of an fstab line as a mount would. Returns its warning, or its refusal as the error.
 pub(crate) type OptionParser = fn(&str) -> Result<Option<String>, String>;
 
-/// As [`examine`], and checks the options in fstab with `parser`.
-pub fn examine_with(path: &Path, daemon: Option<&Daemon>, parser: OptionParser) -> anyhow::Result<Vec<Finding>> {
+/// Checks the volume on the device `path`, which `daemon` serves if it is mounted on this host. `parser` judges
+/// the options in fstab.
+pub fn examine(path: &Path, daemon: Option<&Daemon>, parser: OptionParser) -> anyhow::Result<Vec<Finding>> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let examined = examine_cluster(device::open(path)?, path, daemon);
     let mut findings = runtime.block_on(examined).with_context(|| text(path))?;

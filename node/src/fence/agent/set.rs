@@ -258,19 +258,11 @@ impl CheckedAgents {
         self.of_target(target)?.verify_off(target)
     }
 
-    /// Powers on the machine of `target`.
+    /// Powers on the machine of the node with this name.
     ///
     /// # Errors
     /// The node is not configured, or the agent failed.
-    pub(crate) fn switch_on(&self, target: &Target) -> Result<(), FenceError> {
-        self.switch_on_node(&target.descriptor.name)
-    }
-
-    /// As [`Self::switch_on`], for the node with this name.
-    ///
-    /// # Errors
-    /// The same.
-    pub(crate) fn switch_on_node(&self, name: &str) -> Result<(), FenceError> {
+    pub(crate) fn switch_on(&self, name: &str) -> Result<(), FenceError> {
         let agent = self.of_name(name)?;
         agent.expect_success("on", Some(&agent.plug_named(name))).map(drop)
     }

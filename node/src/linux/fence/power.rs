@@ -303,7 +303,7 @@ impl FencingMember {
         }
         for attempt in 1..=POWER_ON_ATTEMPTS {
             let (agent, name) = (agent.clone(), cycle.name.clone());
-            match tokio::task::spawn_blocking(move || agent.switch_on_node(&name)).await {
+            match tokio::task::spawn_blocking(move || agent.switch_on(&name)).await {
                 Ok(Ok(())) => Progress::Done.write(turn.as_ref()),
                 Ok(Err(error)) if attempt == POWER_ON_ATTEMPTS => {
                     let (node, error) = (&cycle.name, describe_error(&error));
