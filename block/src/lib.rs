@@ -22,7 +22,7 @@ pub mod plug;
 mod pool;
 pub mod private;
 pub mod probe;
-pub mod raw;
+mod raw;
 mod sys;
 mod uring;
 pub mod vhdx;

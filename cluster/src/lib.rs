@@ -20,7 +20,7 @@ pub mod area;
 pub mod engine;
 pub mod epoch;
 pub mod id;
-pub mod matrix;
+mod matrix;
 pub mod mutants;
 pub mod paxos;
 mod previous_release;

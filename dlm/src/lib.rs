@@ -4,7 +4,7 @@
 extern crate mutant;
 
 mod invariant;
-pub mod lockspace;
+mod lockspace;
 mod mode;
 pub mod mutants;
 mod name;

@@ -5,7 +5,7 @@
 //! [`Disk::device`], to which none of this applies.
 
 pub mod blocks;
-pub mod health;
+pub(crate) mod health;
 pub mod unreadable;
 
 use std::sync::Arc;

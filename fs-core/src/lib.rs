@@ -16,8 +16,8 @@
 #[macro_use(invariant, mutant)]
 extern crate mutant;
 
-pub mod alloc;
-pub mod cache;
+mod alloc;
+mod cache;
 pub mod check;
 pub mod dir;
 pub mod disk;
@@ -34,7 +34,7 @@ mod patterns;
 mod peers;
 mod prefetch;
 pub mod quota;
-pub mod stage;
+mod stage;
 pub mod stats;
 pub mod types;
 pub mod volume;

@@ -2,7 +2,7 @@
 
 pub mod atime;
 pub(crate) mod free_timeout;
-pub mod freeze_barrier;
+pub(crate) mod freeze_barrier;
 pub(crate) mod groups;
 pub(crate) mod orphan_scan;
 pub(crate) mod walks;

@@ -7,18 +7,18 @@
 //! * The superblock is written last, after everything else is durable, so an incomplete volume cannot be mounted.
 //! * Memory use does not grow with the size of the volume.
 
-pub mod directory;
+mod directory;
 pub mod error;
 mod image;
 pub mod options;
 pub mod plan;
-pub mod rgrps;
+mod rgrps;
 mod share;
 pub mod signature;
 mod sink;
 pub mod stripe;
-pub mod system;
-pub mod tree;
+mod system;
+mod tree;
 mod write;
 
 pub use share::make_shareable;

@@ -6,7 +6,7 @@
 
 pub mod copy;
 pub mod descriptor;
-pub mod device;
+pub(crate) mod device;
 pub mod faults;
 pub mod header;
 mod header_version;
@@ -24,7 +24,7 @@ pub mod ring;
 pub mod roster;
 pub mod seal;
 pub mod survey;
-pub mod tolerance;
+pub(crate) mod tolerance;
 
 pub use device::{Area, AreaError};
 pub use layout::{Extent, Layout};

@@ -1,8 +1,8 @@
 //! Mount options and the system calls that the daemon and the mount helpers share.
 
 pub(crate) mod anchor;
-pub mod leftover;
+pub(crate) mod leftover;
 pub mod options;
 pub mod secret_option;
-pub mod settings;
-pub mod utab;
+pub(crate) mod settings;
+pub(crate) mod utab;

@@ -11,7 +11,7 @@ pub(crate) type Settings = BTreeMap<String, String>;
 
 /// All settings of a mount with these options. A setting that is absent has its default value.
 #[must_use]
-pub fn of(options: &Options) -> Settings {
+pub(crate) fn of(options: &Options) -> Settings {
     let recorded = TABLE.iter().filter_map(|(names, syntax, record)| {
         let option = match record {
             Record::If(_, holds) => names.first().filter(|_| holds(options)).map(|name| (*name).to_owned()),

@@ -1,10 +1,10 @@
 //! Allocates blocks: resource groups, their bitmaps, and the reservations of transactions that are not applied yet.
 
-pub mod avail;
-pub mod group;
+pub(crate) mod avail;
+pub(crate) mod group;
 pub(crate) mod orphans;
-pub mod reservation;
-pub mod rgrps;
-pub mod runs;
+pub(crate) mod reservation;
+pub(crate) mod rgrps;
+pub(crate) mod runs;
 mod search;
-pub mod trim;
+pub(crate) mod trim;

@@ -1,14 +1,14 @@
 //! Implements inodes: the pointer tree, reading and writing content, truncation, references and deallocation.
 
-pub mod allocate;
-pub mod beyond_eof;
-pub mod content;
-pub mod delete;
+pub(crate) mod allocate;
+pub(crate) mod beyond_eof;
+pub(crate) mod content;
+pub(crate) mod delete;
 pub(crate) mod freeing;
 pub mod map;
 pub(crate) mod placement;
-pub mod punch;
+pub(crate) mod punch;
 pub(crate) mod ranges;
-pub mod refs;
+pub(crate) mod refs;
 pub(crate) mod tree;
-pub mod truncate;
+pub(crate) mod truncate;

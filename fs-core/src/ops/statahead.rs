@@ -28,7 +28,7 @@ const PROBE_ENTRIES: usize = 8;
 
 /// Records a lookup of `name`, whose inode is `ino`. If it continues a walk through `dir`, returns the next inodes
 /// whose glocks this node lacks, and the mode that the walk needs. The caller has locked `dir`.
-pub async fn after(volume: &Volume, dir: &Dinode, name: &[u8], ino: InodeNo) -> (Vec<InodeNo>, Mode) {
+pub(crate) async fn after(volume: &Volume, dir: &Dinode, name: &[u8], ino: InodeNo) -> (Vec<InodeNo>, Mode) {
     let walk = if volume.glocks.is_shared() { volume.walks.find_predicted(dir.ino, ino) } else { None };
     let mode = walk.map_or(Mode::Shared, |walk| walk.mode);
     let is_missing = |ino: &InodeNo| !volume.glocks.has(Name::inode(*ino), mode);

@@ -21,7 +21,7 @@ use crate::types::BlockAddr;
 pub mod acl;
 mod area;
 pub mod change;
-pub mod free;
+pub(crate) mod free;
 #[cfg(test)]
 mod tests;
 

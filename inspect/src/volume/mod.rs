@@ -1,7 +1,7 @@
 //! Reads the blocks of a volume directly from the device, without mounting it.
 
 pub mod directory;
-pub mod groups;
+pub(crate) mod groups;
 pub mod tree;
 
 use std::sync::atomic::AtomicU32;

@@ -18,11 +18,11 @@
 //! * After each loss of membership the node is a new incarnation. Frames and recoveries of the former incarnation are
 //!   void, and so are its locks unless the node [resumes](cluster::engine::resume).
 
-pub mod bridge;
-pub mod datagram;
+pub(crate) mod bridge;
+pub(crate) mod datagram;
 pub mod frame;
 pub mod io;
-pub mod probe;
+pub(crate) mod probe;
 mod recovery;
 
 use std::collections::{BTreeSet, VecDeque};

@@ -5,7 +5,7 @@
 //! [engine](cluster::engine) chooses the method for each victim.
 
 pub mod agent;
-pub mod machine;
+pub(crate) mod machine;
 pub mod nvme;
 pub mod reservation;
 pub mod same_host;

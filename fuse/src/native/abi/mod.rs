@@ -5,8 +5,8 @@
 #![allow(dead_code)] // Flags and fields are declared even if nothing reads them.
 
 pub mod flags;
-pub mod opcode;
-pub mod replies;
+pub(crate) mod opcode;
+pub(crate) mod replies;
 pub mod requests;
 
 /// The major version of the protocol.

@@ -12,8 +12,8 @@ macro_rules! sent {
             $(#[$about])*
             #[derive(Debug, Clone, Copy, PartialEq, Eq, FromBytes, IntoBytes, Immutable, KnownLayout)]
             #[repr(C)]
-            pub struct $name {
-                $( $(#[$field_about])* pub $field: $kind, )*
+            pub(crate) struct $name {
+                $( $(#[$field_about])* pub(crate) $field: $kind, )*
             }
         )*
     };
