@@ -12,11 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::area::release::LunfsVersion;
 use crate::engine::Engine;
 use crate::engine::io::{MembershipLossReason, Message, Output};
-use crate::id::{NodeId, Nonce, Span, Tick};
-
-/// A node that has pinged for this long without a join request uses a copy of the disk. It needs replies, or it would
-/// fence this node. It bootstraps no sooner than `cold_wait`, which exceeds this with every lease.
-const JOIN_REQUEST_DELAY_MAX: Span = Span::ms(1000);
+use crate::id::{NodeId, Nonce, Tick};
 
 /// What this node knows of the non-members that contact it.
 #[derive(Debug, Default)]
@@ -47,7 +43,9 @@ impl Engine {
             None if self.epoch.lists_nonce(peer) => true,
             None => {
                 let first_ping = *self.applicants.unidentified.entry(peer).or_insert(now);
-                self.view.join_requests_read_began >= first_ping.after(JOIN_REQUEST_DELAY_MAX)
+                // A node that pings for so long without a join request uses a copy of the disk. It needs a reply before
+                // its `cold_wait` ends, or it would fence this node. Half a lease leaves time for a slow read and a ping.
+                self.view.join_requests_read_began >= first_ping.after(self.times().lease.part(1, 2))
             }
         }
     }
