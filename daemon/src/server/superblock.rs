@@ -5,6 +5,7 @@
 //! | block device, not held by another mount | `fuseblk` on a [served anchor](super::anchor) | `fuseblk` |
 //! | held block device, image file | the same | `fuseblk` on an empty anchor |
 //! | no anchor is available | the node commits each change | the same |
+//! | `-o transport=fuser` | the node commits each change | as the default transport |
 //!
 //! From Linux 7.4, SYNCFS also reaches a mount of the type `fuse`. But umount(2) still waits only on `fuseblk`.
 
@@ -16,7 +17,7 @@ use std::time::Duration;
 
 use block::claim::Claim;
 use fs_core::fs::Fs;
-use fuse::Ended;
+use fuse::{Ended, Transport};
 use mounts::mountinfo::{FsId, FsType};
 use mounts::syscall::{self, Source};
 use support::features;
@@ -47,7 +48,8 @@ pub(super) fn create(
     // changes. It runs on mounts with `single` or `services`.
     let needs_uuid = options.single || options.runs_services;
     let warn = |error: std::io::Error| tracing::warn!(mount_point = %target.display(), %error, "cannot mount on a loop device");
-    if !wants_syncfs && needs_sync(options) {
+    // The anchor's commit must wait for the writeback of mappings, and fuser hides the requests in flight.
+    if !wants_syncfs && needs_sync(options) && options.transport == Transport::Native {
         let uuid = (needs_uuid && !device.is_file()).then(|| fs.uuid());
         match super::anchor::mount(fuse, source(FsType::FuseBlk), target, options, uuid) {
             Ok(()) => return Ok(FsType::FuseBlk),
@@ -114,7 +116,7 @@ fn commit_each_change(fs: &Fs, target: &Path, cause: &str) {
     fs.make_synchronous();
     tracing::warn!(
         mount_point = %target.display(),
-        "sync(2) does not reach this mount, because {cause}; the node commits each change before its reply, which is slow. Mount the volume again, with a free loop device"
+        "sync(2) does not reach this mount, because {cause}; the node commits each change before its reply, which is slow. Mount the volume again, with a free loop device and transport=native"
     );
 }
 
