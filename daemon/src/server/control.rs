@@ -184,8 +184,11 @@ impl ControlServer {
                 reply(Trimmed { trimmed_bytes: self.until_unmounting(trim).await? })
             }
             Command::ReadOnly { read_only } => {
-                let _paused = self.mount_watch.pause().await;
-                reply(self.until_unmounting(self.fs.set_read_only(read_only)).await?)
+                let remount = async {
+                    let _paused = self.mount_watch.pause().await;
+                    self.fs.set_read_only(read_only).await
+                };
+                reply(self.until_unmounting(remount).await?)
             }
             Command::Service { request } => reply(self.services.handle(request).await?),
             Command::Services => reply(self.services.overview(is_root).await?),
