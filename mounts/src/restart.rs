@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use cluster::area::release;
 use control::Command;
 use serde::{Deserialize, Serialize};
 use support::proc;
@@ -107,8 +108,10 @@ fn check_releases(daemon: &Daemon) -> Result<(), RestartError> {
         Err(ControlError::Refused { .. }) => return Ok(()),
         Err(error) => return Err(error.into()),
     };
-    let is_old = |version: &String| ["0.1.", "0.2.", "0.3.", "0.4."].iter().any(|it| version.starts_with(it));
-    versions.into_values().find(is_old).map_or(Ok(()), |version| Err(RestartError::OldRelease(version)))
+    versions
+        .into_values()
+        .find(|it| !release::is_supported(it))
+        .map_or(Ok(()), |version| Err(RestartError::OldRelease(version)))
 }
 
 impl Daemon {

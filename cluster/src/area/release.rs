@@ -55,8 +55,14 @@ impl LunfsVersion {
     /// Whether a node of this version may be in one cluster with this program.
     #[must_use]
     pub(crate) fn is_supported(self) -> bool {
-        self.series() >= series_of(Self::OLDEST_SUPPORTED)
+        str::from_utf8(&self.0).is_ok_and(is_supported)
     }
+}
+
+/// As [`LunfsVersion::is_supported`], for a version as text.
+#[must_use]
+pub fn is_supported(version: &str) -> bool {
+    series_of(version) >= series_of(LunfsVersion::OLDEST_SUPPORTED)
 }
 
 fn series_of(version: &str) -> Option<(u32, u32)> {

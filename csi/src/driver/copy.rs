@@ -156,7 +156,7 @@ impl Attempt {
             (format!("changes too fast for a pause of {} s", PAUSE_MAX.as_secs_f32()), "Slow down its writers")
         } else {
             let cause = "has changed, and a node cannot pause writers: it is joining or failing";
-            (cause.to_owned(), "Upgrade all nodes, or stop the writers")
+            (cause.to_owned(), "Retry later, or stop the writers")
         };
         Some(Status::failed_precondition(format!(
             "cannot copy {} at one moment: '{path}' {cause}. A retry copies only the changes. {remedy}, or use \

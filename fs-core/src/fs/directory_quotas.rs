@@ -18,7 +18,7 @@ impl Fs {
     /// Creates or changes the quota of `dir`; a limit of zero removes it. Returns when the tree is counted, durably.
     ///
     /// # Errors
-    /// `Invalid` for the root directory or nested quotas; `NotMountable` names members of an older release.
+    /// `Invalid` for the root directory or nested quotas.
     pub fn set_directory_quota<'a>(&'a self, dir: InodeNo, change: &'a SetQuota) -> OpFuture<'a, ()> {
         Box::pin(async move {
             let set = || Box::pin(directory_quota::set(&self.volume, dir, change));

@@ -139,7 +139,7 @@ pub trait LockService: Send + Sync + 'static {
     /// Keeps versions of lunfs without directory quotas from using the volume, or admits them again.
     ///
     /// # Errors
-    /// `NotMountable` names the members that run such a version.
+    /// The header of the cluster area cannot be locked or written.
     fn require_directory_quotas(&self, is_required: bool) -> BoxFuture<'_, Result<(), FsError>>;
 
     /// Whether the service knows the glocks of [`Name::as_deferred`].

@@ -79,13 +79,7 @@ pub(crate) async fn correct_format(volume: &Volume) -> Result<(), FsError> {
         if !exist {
             volume.journal.sync().await?;
         }
-        match volume.glocks.require_directory_quotas(exist).await {
-            Err(FsError::NotMountable(cause)) => {
-                tracing::error!("{cause}. Their usage is unreliable until all nodes have unmounted the volume");
-                certificate::request_recount(&**volume.disk.device()).await
-            }
-            result => result,
-        }
+        volume.glocks.require_directory_quotas(exist).await
     };
     corrected.await.inspect_err(|_| is_due.store(true, Ordering::Release))
 }
