@@ -11,7 +11,8 @@ eventually() { local end=$((SECONDS + 60)); until "$@" > /dev/null 2>&1; do test
 # A process that waits for a blocked daemon cannot be killed, so the reader is resumed for it.
 promptly() { rm -f ended; ("$@" && touch ended) & (eventually test -e ended) || { kill -CONT $reader; false; }; }
 LUNFS_LOG=off "$lunfs" mount -o node=b,addr=127.0.0.1 "$image" b
-export LUNFS_LOG=info,fuse=trace
+# A filter is a prefix, so `fuse` alone would also select `fuse_mount`.
+export LUNFS_LOG=info,fuse=trace,fuse_mount=info
 if [ "$4" = journal ]; then
     python3 -u -c '
 import socket, sys
