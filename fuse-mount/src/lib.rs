@@ -19,6 +19,5 @@ pub mod frontend;
 pub mod handlers;
 pub mod mutants;
 pub mod own_mount;
-mod previous_release;
 pub mod programs;
 pub mod takeover;

@@ -15,6 +15,7 @@
 
 mod directory_watch;
 mod ledger;
+mod previous_release;
 mod service;
 mod standby;
 pub mod stepped;

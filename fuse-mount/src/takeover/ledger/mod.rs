@@ -33,7 +33,7 @@ use rustix::fs::{MemfdFlags, Mode, OFlags, memfd_create};
 use rustix::mm::{MapFlags, ProtFlags};
 use rustix::mount::{FsMountFlags, FsOpenFlags, MountAttrFlags, fsconfig_create, fsmount, fsopen};
 
-use crate::previous_release;
+use crate::takeover::previous_release;
 
 pub(crate) use dentries::{DentryStore, StoredDentry};
 pub(super) use requests::{RequestSlot, state};

@@ -4,9 +4,9 @@ use std::collections::HashSet;
 
 use fuse::FuseNodeId;
 
-use crate::previous_release;
 use crate::programs::{Author, ProgramId};
 use crate::takeover::ledger::{Ledger, LedgerRecord, LedgerTable};
+use crate::takeover::previous_release;
 
 /// The words of a record. `SUBJECT` is a node ID, or a handle for the role `MAPPER`.
 const PID: usize = 0;

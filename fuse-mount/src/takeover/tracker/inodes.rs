@@ -17,10 +17,9 @@ use super::changes::Changes;
 use super::locks::{self, RecordedLocks};
 use super::losses::Losses;
 use super::subject::{LossSubject, PENDING};
-use crate::previous_release;
 use crate::programs::Author;
 use crate::takeover::ledger::{HeaderField, Ledger, LedgerRecord, LedgerTable, RequestSlot, state};
-use crate::takeover::{DIRECTORY_LOCK, GrantedLock, InheritedInode, UnsyncedState};
+use crate::takeover::{DIRECTORY_LOCK, GrantedLock, InheritedInode, UnsyncedState, previous_release};
 
 mod directory_locks;
 mod inheritance;

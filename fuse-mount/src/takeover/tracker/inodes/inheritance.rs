@@ -17,8 +17,8 @@ use super::{
     AT_LOSS, FLAGS, GENERATION, HAS_LOSS, Handle, ID, Inodes, LOCKED, LOOKUPS, LOST_LOCK, NEW, STALE, TrackedInode,
     UNSYNCED, WRITABLE, untagged,
 };
-use crate::previous_release;
 use crate::takeover::ledger::{HeaderField, Ledger, LedgerRecord, LedgerTable};
+use crate::takeover::previous_release;
 
 impl Inodes {
     /// Loads what `ledger` holds. `is_synced`: the previous daemon has written all its changes.
