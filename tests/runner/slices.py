@@ -19,7 +19,8 @@ TESTS = {
     "journal-power-cuts": "crash crash_mutants machine",
     "journal-recovery": """device_errors device_faults durable_sync endings journal_fixtures kernel_volumes kill
         shared_load""",
-    "locks-protocol": "late_answers late_values lock_fuzz lock_mutants lock_simulation lock_wire net range_locks simulation",
+    "locks-protocol": """late_answers late_values lock_fuzz lock_mutants lock_simulation lock_wire net range_locks
+        simulation""",
     "locks-mounts": "busy_peer contention decision_log file_locks round_trips shared_programs shared_spool shipping",
     "coherence-seeds": "fuse_simulation",
     "coherence-mutants": "mount_mutants",
@@ -33,7 +34,8 @@ TESTS = {
     "losses-peers": "shared_memory",
     "membership-seeds": "cluster_sim::the_cluster_survives",
     "membership-rules": """adopted area cluster_models cluster_mutants cluster_sim decoders fences flight_recorder
-        incident_rules member membership_rules reservation_mutants reservation_replies reservations stall_rules steady_reads""",
+        incident_rules member membership_rules release_rules reservation_mutants reservation_replies
+        reservations stall_rules steady_reads""",
     "membership-nodes": "node_simulation",
     "membership-mutants": "node_mutants",
     "membership-mounts": """dead_nodes diagnosis fence_command inspection key_rotation nodes_apart nodes_harness
