@@ -139,6 +139,11 @@ def interrupted() -> None:
     lock(master, "flock", UN)
     interrupt_after_grant("flock", fd, "flock", EX)
     assert try_lock(opened(B, "flock"), "flock", EX), "an interrupted flock kept the lock"
+    # The creator masters the inode's glock, so the paused node cannot even confirm that A's request is cancelled.
+    opened(B, "mastered-by-b")
+    fd = opened(A, "mastered-by-b")
+    lock(fd, "posix", SH, True, 0, 1)
+    interrupt_after_grant("mastered-by-b", fd, "posix", EX, 1, 1)
     for call in "posix", "ofd":
         fd, observer = opened(A, call), opened(B, call)
         lock(fd, call, SH, True, 0, 2)
