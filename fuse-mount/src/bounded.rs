@@ -6,7 +6,9 @@ use std::time::Duration;
 
 use fs_core::error::FsError;
 use fs_core::fs::Fs;
-use fs_core::glock::interrupt::{Interrupt, interruptible};
+use fs_core::glock::interrupt::{Interrupt, interruptible, wait_for_interrupt};
+use futures_util::FutureExt;
+use node::runtime::platform::Clock;
 use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
 
@@ -44,4 +46,21 @@ where
         Ok(Err(_)) => Err(FsError::Bug("a query of the filesystem did not finish")),
         Err(_) => Ok(None),
     }
+}
+
+/// Runs `query`, but returns as soon as the caller is interrupted. The query itself ends only when the glock's master
+/// has confirmed the cancellation, and an unresponsive master would delay that until its eviction.
+pub async fn until_interrupted<T: 'static>(
+    clock: &Arc<dyn Clock>,
+    fs: &Arc<Fs>,
+    query: impl Future<Output = Result<T, FsError>> + Send + 'static,
+) -> Result<T, FsError> {
+    let mut query = Box::pin(query);
+    tokio::select! {
+        biased;
+        result = &mut query => return result,
+        () = wait_for_interrupt() => {}
+    }
+    clock.spawn(interruptible(Box::new(UnmountInterrupt(Arc::clone(fs))), query.map(drop)));
+    Err(FsError::Interrupted)
 }

@@ -11,8 +11,10 @@ use std::time::Duration;
 
 use fs_core::types::addr::InodeNo;
 use fuse::{Errno, FuseNodeId, LockKind, Requester};
+use futures_util::TryFutureExt;
 
 use super::cached::AttributeBarrier;
+use crate::bounded;
 use crate::coherence::Coherence;
 use crate::coherence::cache::KernelCache;
 use crate::coherence::handles::{MAPPER, WRITER, kind_of};
@@ -196,7 +198,9 @@ impl Coherence {
         if kind == LockKind::Exclusive && matches!(kind_of(handle), WRITER | MAPPER) {
             self.fs.announce_change(ino);
         }
-        cache.read_and_report(requester, node, async { self.fs.getattr(ino).await.map_err(Errno::from) }).await?;
+        let fs = Arc::clone(&self.fs);
+        let read = bounded::until_interrupted(&cache.clock, &self.fs, async move { fs.getattr(ino).await });
+        cache.read_and_report(requester, node, read.map_err(Errno::from)).await?;
         // On a frozen volume, a pending update waits for the thaw with the inode lock held.
         if self.fs.is_frozen() {
             cache.attribute_barrier(requester, node).await
