@@ -61,7 +61,7 @@ impl<T: Clone + Send + 'static> CachedQuery<T> {
         is_fresh.then_some(value)
     }
 
-    /// The same for [`Self::get_or_last`].
+    /// As [`Self::finish`], but returns the last result if the query has timed out.
     pub(crate) fn finish_or_last(&self) -> Option<T> {
         Some(self.wait()?.1)
     }

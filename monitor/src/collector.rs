@@ -36,7 +36,7 @@ const GAP_MAX: Duration = Duration::from_secs(10);
 
 /// The current state of one mount. All methods block, for at most a few seconds.
 pub struct Collector {
-    mount_point: String,
+    pub(crate) mount_point: String,
     status: CachedQuery<Status>,
     space: CachedQuery<Option<Space>>,
     activity: CachedQuery<Option<(Instant, Activity)>>,
@@ -108,10 +108,6 @@ impl Collector {
             }
         }
         *previous = Some((now, after));
-    }
-
-    pub(crate) fn mount_point(&self) -> &str {
-        &self.mount_point
     }
 
     pub(crate) fn status(&self) -> Status {

@@ -27,4 +27,4 @@ pub use cached_query::CachedQuery;
 pub use collector::Collector;
 pub use faults::FaultRow;
 pub use remedy::Part;
-pub use snapshot::{Event, FenceMethod, Health, Node, Service, Snapshot, Source, Space, Status};
+pub use snapshot::{Event, Health, Node, Service, Snapshot, Source, Space, Status};

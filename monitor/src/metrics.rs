@@ -21,15 +21,10 @@ pub(crate) const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8"
 const SERVICE_EVENT_KINDS: [&str; 6] = ["started", "moved", "stopped", "failed", "gave_up", "changed"];
 
 /// Renders the metrics in the Prometheus text format.
-pub(crate) fn render(
-    mount_point: &str,
-    measurements: Measurements,
-    faults: Option<Faults>,
-    roster: Option<Roster>,
-) -> String {
+pub(crate) fn render(mount_point: &str, metrics: Metrics) -> String {
     let labels = [("mountpoint".into(), mount_point.to_owned().into())];
     let mut registry = Registry::with_prefix_and_labels("lunfs", labels.into_iter());
-    registry.register_collector(Box::new(Metrics { measurements, faults, roster }));
+    registry.register_collector(Box::new(metrics));
     let mut text = String::new();
     // Writing to a string cannot fail.
     prometheus_text::encode(&mut text, &registry).ok();
@@ -47,10 +42,10 @@ pub(crate) struct Measurements {
 }
 
 #[derive(Debug)]
-struct Metrics {
-    measurements: Measurements,
-    faults: Option<Faults>,
-    roster: Option<Roster>,
+pub(crate) struct Metrics {
+    pub(crate) measurements: Measurements,
+    pub(crate) faults: Option<Faults>,
+    pub(crate) roster: Option<Roster>,
 }
 
 struct Writer<'a>(DescriptorEncoder<'a>);
@@ -86,12 +81,8 @@ impl Writer<'_> {
         self.single(Gauge, "memory_bytes", "Resident memory of the daemon.", memory.resident_bytes as f64)?;
         self.single(Gauge, "cache_limit_bytes", "The value of the cache mount option.", memory.cache_bytes as f64)?;
         self.single(Gauge, "cached_inodes", "Inodes that the kernel holds.", memory.inodes as f64)?;
-        self.single(
-            Gauge,
-            "cached_inodes_limit",
-            "The number beyond which unused inodes are evicted.",
-            memory.inodes_max as f64,
-        )
+        let help = "The number beyond which unused inodes are evicted.";
+        self.single(Gauge, "cached_inodes_limit", help, memory.inodes_max as f64)
     }
 
     fn symptoms(&mut self, symptoms: &Symptoms) -> fmt::Result {
@@ -230,18 +221,13 @@ impl Writer<'_> {
         ] {
             self.single(kind, name, help, value)?;
         }
-        let disk = |of: fn(&DiskIo) -> f64| now.disk.iter().map(move |(kind, io)| ([kind.as_str()], of(io)));
-        self.family((Counter, "disk_requests", "Device requests."), ["operation"], disk(|io| io.requests as f64))?;
-        self.family(
-            (Counter, "disk_bytes", "The size of device requests."),
-            ["operation"],
-            disk(|io| io.bytes as f64),
-        )?;
-        self.family(
-            (Counter, "disk_seconds", "The latency of device requests."),
-            ["operation"],
-            disk(|io| io.seconds),
-        )?;
+        let mut by_operation = |name, help, of: fn(&DiskIo) -> f64| {
+            let series = now.disk.iter().map(|(kind, io)| ([kind.as_str()], of(io)));
+            self.family((Counter, name, help), ["operation"], series)
+        };
+        by_operation("disk_requests", "Device requests.", |io| io.requests as f64)?;
+        by_operation("disk_bytes", "The size of device requests.", |io| io.bytes as f64)?;
+        by_operation("disk_seconds", "The latency of device requests.", |io| io.seconds)?;
 
         let help = "The latency of FUSE requests in the daemon.";
         let mut family = self.0.encode_descriptor("request_duration_seconds", help, None, Histogram)?;
@@ -290,7 +276,7 @@ mod tests {
             symptoms: Some(symptoms),
             quotas: Some(vec![QuotaUsage::default()]),
         };
-        render(mount_point, measurements, Some(Faults::default()), Some(Roster::default()))
+        render(mount_point, Metrics { measurements, faults: Some(Faults::default()), roster: Some(Roster::default()) })
     }
 
     #[test]

@@ -115,7 +115,7 @@ pub struct Status {
     /// Members, and failed nodes that are not recovered yet.
     pub nodes: Vec<Node>,
     /// The fencing methods of this node.
-    pub fencing: Vec<FenceMethod>,
+    pub fencing: Vec<control::Fencing>,
     /// The services of the volume.
     pub services: Vec<Service>,
 }
@@ -150,15 +150,6 @@ pub struct Node {
 impl Node {
     /// The states, as `lunfs status` prints them.
     pub(crate) const STATES: [&str; 6] = ["member", "suspended", "leaving", "evicted", "unfenced", "recovering"];
-}
-
-/// A fencing method.
-#[derive(Debug, Clone, Serialize)]
-pub struct FenceMethod {
-    /// Its name.
-    pub method: String,
-    /// Why it is unavailable.
-    pub problem: Option<String>,
 }
 
 /// A service of the volume.

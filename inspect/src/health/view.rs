@@ -4,7 +4,7 @@ use std::path::Path;
 
 use control::roster::Roster;
 use control::{Fencing, NodeStatus};
-use monitor::{FenceMethod, Health, Node, Status};
+use monitor::{Health, Node, Status};
 use mounts::client::Daemon;
 use mounts::mountinfo;
 use support::shell;
@@ -68,7 +68,7 @@ fn node(node: &NodeStatus) -> Node {
     }
 }
 
-fn method(Fencing { method, problem }: &Fencing) -> FenceMethod {
+fn method(Fencing { method, problem }: &Fencing) -> Fencing {
     let reason = |text: &str| escape(text.strip_prefix(&format!("{method}: ")).unwrap_or(text).as_bytes());
-    FenceMethod { method: escape(method.as_bytes()), problem: problem.as_deref().map(reason) }
+    Fencing { method: escape(method.as_bytes()), problem: problem.as_deref().map(reason) }
 }

@@ -12,7 +12,7 @@ use serde::Serialize;
 use super::access::{Token, may_see_paths};
 use crate::collector::Collector;
 use crate::faults::FaultRow;
-use crate::metrics;
+use crate::metrics::{self, Metrics};
 use crate::remedy::Part;
 use crate::snapshot::{Health, Snapshot};
 
@@ -64,11 +64,8 @@ impl Routes {
             "/metrics" => {
                 let (measurements, faults, roster) = collector.with_records(Collector::measurements);
                 let roster = roster.map(|roster| measurements.status.reconcile(roster));
-                response(
-                    ok,
-                    metrics::CONTENT_TYPE,
-                    metrics::render(collector.mount_point(), measurements, faults, roster),
-                )
+                let text = metrics::render(&collector.mount_point, Metrics { measurements, faults, roster });
+                response(ok, metrics::CONTENT_TYPE, text)
             }
             "/healthz" => {
                 let status = collector.status();
