@@ -4,8 +4,6 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::Command;
-use super::client::{Client, ControlError};
 pub use support::latency::{LATENCY_BOUNDS_US, Latency};
 
 /// The FUSE request that waits for another program's file lock. Its latency says nothing about the filesystem.
@@ -116,22 +114,4 @@ pub struct NodeCounters {
     pub lock_wait_us: u64,
     /// Demote requests from peers.
     pub demote_requests: u64,
-}
-
-impl Client {
-    /// The counters of the daemon. It replies without waiting for a lock or the disk.
-    ///
-    /// # Errors
-    /// As [`Client::call`].
-    pub fn activity(&self) -> Result<Activity, ControlError> {
-        self.reply_to(Command::Activity)
-    }
-
-    /// The most contended glocks, or only the glock of `inode`.
-    ///
-    /// # Errors
-    /// As [`Client::call`].
-    pub fn contention(&self, inode: Option<u64>) -> Result<Contention, ControlError> {
-        self.reply_to(Command::Contention { inode })
-    }
 }

@@ -10,7 +10,14 @@ use rustix::io::Errno;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-use super::{Command, LINE_MAX_BYTES, Locks, Nodes, Outcome, Request, Response, Space, VERSION, Volume};
+use super::activity::Activity;
+use super::faults::Faults;
+use super::fence::FenceReport;
+use super::file_locks::FileLocks;
+use super::quotas::QuotaUsage;
+use super::roster::Roster;
+use super::symptoms::Symptoms;
+use super::{Command, LINE_MAX_BYTES, Nodes, Outcome, Request, Response, VERSION, Volume, scrub};
 
 /// How long the thread of a call outlives its time limit.
 const LINGER: Duration = Duration::from_secs(1);
@@ -85,11 +92,6 @@ impl Client {
         Self { deadline: Instant::now().checked_add(limit), ..self }
     }
 
-    /// Another client of the same daemon, with a time limit of its own.
-    pub(crate) fn limited(&self, limit: Duration) -> Self {
-        Self::new(self.socket.clone(), self.device.clone()).with_time_limit(limit)
-    }
-
     /// Whether the time limit has passed.
     #[must_use]
     pub fn is_overdue(&self) -> bool {
@@ -132,14 +134,6 @@ impl Client {
         self.reply_to(Command::Volume)
     }
 
-    /// As [`Client::volume`], and whether the figures are stale.
-    ///
-    /// # Errors
-    /// As [`Client::call`].
-    pub fn space(&self) -> Result<Space, ControlError> {
-        self.reply_to(Command::Space)
-    }
-
     /// The nodes that have the volume mounted; `None` if the volume has no cluster area.
     ///
     /// # Errors
@@ -151,12 +145,68 @@ impl Client {
         }
     }
 
-    /// The blocked requests, glock waits and file locks of the daemon's node.
+    /// The counters of the daemon. It replies without waiting for a lock or the disk.
     ///
     /// # Errors
     /// As [`Client::call`].
-    pub fn locks(&self) -> Result<Locks, ControlError> {
-        self.reply_to(Command::Locks)
+    pub fn activity(&self) -> Result<Activity, ControlError> {
+        self.reply_to(Command::Activity)
+    }
+
+    /// The faults of all nodes. The daemon waits for the disk for at most a few seconds.
+    ///
+    /// # Errors
+    /// As [`Client::call`].
+    pub fn faults(&self) -> Result<Faults, ControlError> {
+        self.reply_to(Command::Faults)
+    }
+
+    /// The symptoms on this node.
+    ///
+    /// # Errors
+    /// As [`Client::call`].
+    pub fn symptoms(&self) -> Result<Symptoms, ControlError> {
+        self.reply_to(Command::Symptoms)
+    }
+
+    /// The fencing state of the node.
+    ///
+    /// # Errors
+    /// As [`Client::call`].
+    pub fn fencing(&self) -> Result<FenceReport, ControlError> {
+        self.reply_to(Command::Fencing)
+    }
+
+    /// The file locks of all nodes, or only those of `inode`. The daemon waits for its peers for at most a second.
+    ///
+    /// # Errors
+    /// As [`Client::call`].
+    pub fn file_locks(&self, inode: Option<u64>) -> Result<FileLocks, ControlError> {
+        self.reply_to(Command::FileLocks { inode })
+    }
+
+    /// The fullest quotas.
+    ///
+    /// # Errors
+    /// As [`Client::call`].
+    pub fn quotas(&self) -> Result<Vec<QuotaUsage>, ControlError> {
+        self.reply_to(Command::Quotas)
+    }
+
+    /// The versions of the nodes, and the offline nodes.
+    ///
+    /// # Errors
+    /// As [`Client::call`].
+    pub fn roster(&self) -> Result<Roster, ControlError> {
+        self.reply_to(Command::Roster)
+    }
+
+    /// Waits at most `limit` for the reply.
+    ///
+    /// # Errors
+    /// As [`Client::call`].
+    pub fn scrub(&self, request: scrub::Request, limit: Duration) -> Result<Option<scrub::Report>, ControlError> {
+        Self::new(self.socket.clone(), self.device.clone()).with_time_limit(limit).reply_to(Command::Scrub { request })
     }
 
     fn exchange(&self, request: &Request) -> io::Result<Vec<u8>> {

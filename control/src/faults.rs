@@ -2,8 +2,6 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::Command;
-use super::client::{Client, ControlError};
 use super::loss::Loss;
 
 /// The faults of all nodes. Paths start at the root of the volume.
@@ -201,30 +199,4 @@ impl Faults {
 
 fn json_bytes(value: &impl Serialize) -> usize {
     serde_json::to_vec(value).map_or(0, |json| json.len())
-}
-
-impl Client {
-    /// The faults of all nodes. The daemon waits for the disk for at most a few seconds.
-    ///
-    /// # Errors
-    /// As [`Client::call`].
-    pub fn faults(&self) -> Result<Faults, ControlError> {
-        self.reply_to(Command::Faults)
-    }
-
-    /// The symptoms on this node.
-    ///
-    /// # Errors
-    /// As [`Client::call`].
-    pub fn symptoms(&self) -> Result<crate::symptoms::Symptoms, ControlError> {
-        self.reply_to(Command::Symptoms)
-    }
-
-    /// Clears the report of this node, and those of the other nodes that do not refuse changes.
-    ///
-    /// # Errors
-    /// As [`Client::call`].
-    pub fn clear(&self) -> Result<Cleared, ControlError> {
-        self.reply_to(Command::Clear)
-    }
 }

@@ -4,8 +4,7 @@ use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
 
-use super::client::{Client, ControlError};
-use super::{Command, Fencing};
+use super::Fencing;
 
 /// The fencing policy of a volume and its effect on one node.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -54,30 +53,4 @@ pub struct FenceTest {
     pub recovered_ms: u64,
     /// Errors of methods that were tried first.
     pub failures: Vec<String>,
-}
-
-impl Client {
-    /// The fencing state of the node.
-    ///
-    /// # Errors
-    /// As [`Client::call`].
-    pub fn fencing(&self) -> Result<FenceReport, ControlError> {
-        self.reply_to(Command::Fencing)
-    }
-
-    /// Stores a policy on the volume, and returns the resulting state of the node.
-    ///
-    /// # Errors
-    /// As [`Client::call`].
-    pub fn set_fencing(&self, methods: Vec<String>) -> Result<FenceReport, ControlError> {
-        self.reply_to(Command::SetFencing { methods })
-    }
-
-    /// Fences a node.
-    ///
-    /// # Errors
-    /// As [`Client::call`]; `Refused` if the test fails.
-    pub fn test_fencing(&self, node: String) -> Result<FenceTest, ControlError> {
-        self.reply_to(Command::TestFencing { node })
-    }
 }

@@ -4,8 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::client::{Client, ControlError};
-use super::{Command, FileLock};
+use super::FileLock;
 
 /// The locks that programs hold or wait for, with the contended files first.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -28,14 +27,4 @@ pub struct ProgramLock {
     /// The name of the process, if it still exists.
     pub program: Option<String>,
     pub lock: FileLock,
-}
-
-impl Client {
-    /// The file locks of all nodes, or only those of `inode`. The daemon waits for its peers for at most a second.
-    ///
-    /// # Errors
-    /// As [`Client::call`].
-    pub fn file_locks(&self, inode: Option<u64>) -> Result<FileLocks, ControlError> {
-        self.reply_to(Command::FileLocks { inode })
-    }
 }

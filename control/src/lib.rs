@@ -180,7 +180,8 @@ pub enum Command {
     Takeover,
     /// The faults of all nodes: [`faults::Faults`]. Only root gets paths and processes.
     Faults,
-    /// Clears faults, and ends this node's refusal of changes: a [`faults::Cleared`].
+    /// Clears the report of this node and those of the other nodes that do not refuse changes, and ends this node's
+    /// refusal of changes: a [`faults::Cleared`].
     Clear,
     /// As [`Command::Volume`]: a [`Space`].
     Space,
@@ -244,6 +245,7 @@ pub enum Command {
         line: String,
     },
     /// The busiest programs and the disk requests of all nodes: a [`usage::Usage`]. Only root gets names and paths.
+    /// Nodes count only while a client keeps asking, so the first reply is empty.
     Usage,
 }
 

@@ -2,9 +2,6 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::Command;
-use super::client::{Client, ControlError};
-
 /// The most quotas in a reply.
 pub const QUOTAS_MAX: usize = 500;
 
@@ -19,14 +16,4 @@ pub struct QuotaUsage {
     /// As of each peer's last update of the quota file.
     pub used_bytes: u64,
     pub limit_bytes: u64,
-}
-
-impl Client {
-    /// The fullest quotas.
-    ///
-    /// # Errors
-    /// As [`Client::call`].
-    pub fn quotas(&self) -> Result<Vec<QuotaUsage>, ControlError> {
-        self.reply_to(Command::Quotas)
-    }
 }

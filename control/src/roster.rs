@@ -4,9 +4,6 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::Command;
-use super::client::{Client, ControlError};
-
 /// Information about the nodes in addition to [`Nodes`](super::Nodes).
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -56,31 +53,5 @@ impl Roster {
         let counts = std::mem::take(&mut self.service_events).into_iter();
         self.service_events = counts.map(|(service, counts)| (escape(service.as_bytes()), counts)).collect();
         self
-    }
-}
-
-impl Client {
-    /// The versions of the nodes, and the offline nodes.
-    ///
-    /// # Errors
-    /// As [`Client::call`].
-    pub fn roster(&self) -> Result<Roster, ControlError> {
-        self.reply_to(Command::Roster)
-    }
-
-    /// Drops an offline node from the list.
-    ///
-    /// # Errors
-    /// As [`Client::call`]; `Refused` if the node is not offline.
-    pub fn forget(&self, node: String) -> Result<(), ControlError> {
-        self.reply_to(Command::Forget { node })
-    }
-
-    /// For each service, whether it is running and ready on this node.
-    ///
-    /// # Errors
-    /// As [`Client::call`]; `Refused` if this node runs no services.
-    pub fn readiness(&self) -> Result<BTreeMap<String, bool>, ControlError> {
-        self.reply_to(Command::Readiness)
     }
 }

@@ -1,11 +1,6 @@
 //! The online check of a volume, which runs in the daemon.
 
-use std::time::Duration;
-
 use serde::{Deserialize, Serialize};
-
-use super::Command;
-use super::client::{Client, ControlError};
 
 /// The findings in one reply. With the longest paths, they still fit into a line.
 pub const PAGE: usize = 20;
@@ -67,14 +62,4 @@ pub struct Finding {
     pub path: Option<String>,
     /// The rule that the block breaks, or `None` if it is unreadable.
     pub corruption: Option<String>,
-}
-
-impl Client {
-    /// Waits at most `limit` for the reply.
-    ///
-    /// # Errors
-    /// As [`Client::call`].
-    pub fn scrub(&self, request: Request, limit: Duration) -> Result<Option<Report>, ControlError> {
-        self.limited(limit).reply_to(Command::Scrub { request })
-    }
 }

@@ -3,6 +3,7 @@
 
 use std::net::SocketAddr;
 
+use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 
 /// The reply to a control request that failed.
@@ -12,6 +13,13 @@ pub struct ErrorReply {
     pub errno: i32,
     /// The message for the user.
     pub message: String,
+}
+
+impl ErrorReply {
+    /// A refusal with this error number.
+    pub fn new(errno: Errno, message: impl Into<String>) -> Self {
+        Self { errno: errno.raw_os_error(), message: message.into() }
+    }
 }
 
 /// The nodes of a volume, as the reporting node sees them.

@@ -2,9 +2,6 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::Command;
-use super::client::{Client, ControlError};
-
 /// Rates over the latest interval of each node, which lasts at least a second.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
@@ -77,16 +74,6 @@ impl Usage {
             program.process = None;
             program.path = None;
         }
-    }
-}
-
-impl Client {
-    /// The usage of all nodes. Nodes count only while a client keeps asking, so the first reply is empty.
-    ///
-    /// # Errors
-    /// As [`Client::call`].
-    pub fn usage(&self) -> Result<Usage, ControlError> {
-        self.reply_to(Command::Usage)
     }
 }
 

@@ -1,7 +1,6 @@
 //! Reads the state of the pool's mount from the mount table and the control socket. Only [`is_stale`] accesses the
 //! pool.
 
-use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -11,16 +10,12 @@ use inspect::health::mount::{ask, assess, failure, no_daemon};
 use inspect::health::summarize;
 use monitor::Health;
 use mounts::client::Daemon;
-use mounts::mountinfo::{self, Mount};
+use mounts::mountinfo;
 use rustix::fs::{AtFlags, CWD, StatxFlags};
 use rustix::io::Errno;
 
 /// The time limit for the daemon's replies. A daemon gives up on its peers and on the disk before this.
 const REPLY_MAX: Duration = Duration::from_secs(9);
-
-pub(crate) fn mount(point: &Path) -> io::Result<Option<Mount>> {
-    Ok(mountinfo::at(&mountinfo::read()?, point).filter(|mount| mount.is_ours()).cloned())
-}
 
 /// A client of the daemon for one round of requests.
 pub(crate) fn daemon(point: &Path) -> Option<Daemon> {
@@ -59,7 +54,7 @@ pub(crate) struct Condition {
 
 impl Condition {
     pub(crate) fn read(point: &Path) -> Self {
-        let Ok(Some(mount)) = mount(point) else {
+        let Ok(Some(mount)) = mountinfo::ours_at(point) else {
             return Self { is_abnormal: true, message: not_mounted(point), refuses_since_s: None };
         };
         let symptoms = daemon(point).and_then(|daemon| daemon.symptoms().ok());

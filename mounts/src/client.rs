@@ -9,8 +9,7 @@ pub use control::ControlError;
 use rustix::io::Errno;
 
 use crate::error::LookupError;
-use crate::mountinfo::FsId;
-use crate::registry::{Registered, State, awaits_daemon};
+use crate::registry::{Registered, awaits_daemon};
 use crate::{spec, target};
 
 /// The mounted volume or the device that a command-line argument refers to.
@@ -38,7 +37,7 @@ impl ResolvedSpec {
                 (Registered::serving(&device), device)
             }
         };
-        let serving = registered.filter(|found| found.record.state == State::Serving);
+        let serving = registered.filter(Registered::is_serving);
         Ok(serving.map_or(Self::Device(device), |registered| Self::Mounted(registered.into())))
     }
 }
@@ -46,7 +45,7 @@ impl ResolvedSpec {
 /// A daemon that serves a mounted volume.
 #[derive(Debug)]
 pub struct Daemon {
-    registered: Registered,
+    pub(crate) registered: Registered,
     client: Client,
 }
 
@@ -65,14 +64,6 @@ impl From<Registered> for Daemon {
 }
 
 impl Daemon {
-    pub(crate) fn fs(&self) -> Option<FsId> {
-        self.registered.fs()
-    }
-
-    pub(crate) const fn pid(&self) -> u32 {
-        self.registered.record.pid
-    }
-
     /// The daemon of the volume that `spec` (mount point, device, `UUID=`, `LABEL=`) names.
     ///
     /// # Errors
@@ -96,15 +87,13 @@ impl Daemon {
     #[must_use]
     pub fn at(point: &Path) -> Option<Self> {
         let mounts = crate::mountinfo::read().ok()?;
-        let registered = Registered::of(crate::mountinfo::at(&mounts, point)?.fs)?;
-        (registered.record.state == State::Serving).then(|| registered.into())
+        Registered::of(crate::mountinfo::at(&mounts, point)?.fs).filter(Registered::is_serving).map(Self::from)
     }
 
     /// All serving daemons whose records this process can see.
     #[must_use]
     pub fn all() -> Vec<Self> {
-        let serving = Registered::all().into_iter().filter(|found| found.record.state == State::Serving);
-        serving.map(Self::from).collect()
+        Registered::all().into_iter().filter(Registered::is_serving).map(Self::from).collect()
     }
 
     /// Makes all calls fail once `limit` has passed; see [`Client::is_overdue`].

@@ -3,22 +3,20 @@
 use std::path::Path;
 
 use crate::mountinfo::{self, Mount};
-use crate::registry::{Registered, State};
+use crate::registry::Registered;
 use crate::target;
 
 /// The dead lunfs mount that is visible at the mount point, if any.
 #[must_use]
 pub fn dead_at(point: &Path) -> Option<Mount> {
-    let mounts = mountinfo::read().ok()?;
-    mountinfo::at(&mounts, point).filter(|mount| is_dead(mount)).cloned()
+    mountinfo::ours_at(point).ok()?.filter(is_dead)
 }
 
 /// The visible lunfs mounts that fail every access, because their daemon is gone or is exiting.
 #[must_use]
 pub fn failing() -> Vec<Mount> {
     let mounts = mountinfo::read().unwrap_or_default();
-    let is_served =
-        |mount: &Mount| Registered::of(mount.fs).is_some_and(|daemon| daemon.record.state == State::Serving);
+    let is_served = |mount: &Mount| Registered::of(mount.fs).is_some_and(|daemon| daemon.is_serving());
     let visible = mounts.iter().filter(|mount| mount.is_ours() && mountinfo::at(&mounts, &mount.point) == Some(mount));
     visible.filter(|mount| !is_served(mount) && is_without_daemon(&mount.point)).cloned().collect()
 }

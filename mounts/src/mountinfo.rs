@@ -20,6 +20,14 @@ pub struct FsId {
     pub minor: u32,
 }
 
+impl FsId {
+    /// Parses `MAJOR:MINOR`.
+    pub fn parse(text: &str) -> Option<Self> {
+        let (major, minor) = text.split_once(':')?;
+        Some(Self { major: major.parse().ok()?, minor: minor.parse().ok()? })
+    }
+}
+
 impl fmt::Display for FsId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}:{}", self.major, self.minor)
@@ -53,6 +61,8 @@ pub struct Mount {
     pub id: u32,
     /// The device number of the filesystem.
     pub fs: FsId,
+    /// The directory of the filesystem that it shows.
+    pub root: PathBuf,
     /// The mount point.
     pub point: PathBuf,
     /// Type with its subtype.
@@ -94,32 +104,15 @@ fn has_option(list: &str, option: &str) -> bool {
 /// # Errors
 /// When /proc is not there.
 pub fn read() -> io::Result<Vec<Mount>> {
-    Ok(parse(&proc::bytes("self", "mountinfo")?))
-}
-
-/// As [`read`], each with the directory of its filesystem that it shows.
-///
-/// # Errors
-/// When /proc is not there.
-pub fn read_with_roots() -> io::Result<Vec<(Mount, PathBuf)>> {
-    of_process_with_roots("self")
-}
-
-/// As [`read_with_roots`], for any process.
-///
-/// # Errors
-/// When it has exited.
-pub fn of_process_with_roots(process: impl fmt::Display) -> io::Result<Vec<(Mount, PathBuf)>> {
-    let with_root = |line: &[u8]| parse_line(line).zip(line.split(|byte| *byte == b' ').nth(3).map(unescape));
-    Ok(proc::bytes(process, "mountinfo")?.split(|byte| *byte == b'\n').filter_map(with_root).collect())
+    of_process("self")
 }
 
 /// The mounts that another process sees.
 ///
 /// # Errors
 /// When it has exited.
-pub fn of_process(pid: u32) -> io::Result<Vec<Mount>> {
-    Ok(parse(&proc::bytes(pid, "mountinfo")?))
+pub fn of_process(process: impl fmt::Display) -> io::Result<Vec<Mount>> {
+    Ok(parse(&proc::bytes(process, "mountinfo")?))
 }
 
 /// Whether the filesystem is mounted in the namespace of any process whose mount table is readable.
@@ -132,6 +125,11 @@ pub fn is_in_any_namespace(fs: FsId) -> bool {
 #[must_use]
 pub fn at<'a>(mounts: &'a [Mount], point: &Path) -> Option<&'a Mount> {
     mounts.iter().rev().find(|mount| mount.point == point)
+}
+
+/// The mount that this process sees at `point`, if it is a lunfs mount.
+pub fn ours_at(point: &Path) -> io::Result<Option<Mount>> {
+    Ok(at(&read()?, point).filter(|mount| mount.is_ours()).cloned())
 }
 
 /// Whether another filesystem is mounted over `mount`. Unmounting by path would then remove the upper one.
@@ -152,17 +150,18 @@ fn parse_line(line: &[u8]) -> Option<Mount> {
     let mut fields = line.split(|byte| *byte == b' ');
     let id = fields.next()?;
     let number = fields.nth(1)?;
-    let point = fields.nth(1)?;
+    let root = fields.next()?;
+    let point = fields.next()?;
     let options = fields.next()?;
     fields.by_ref().find(|field| *field == b"-")?;
     let kind = fields.next()?;
     let source = fields.next()?;
     let fs_options = fields.next().unwrap_or_default();
     let text = |field: &[u8]| String::from_utf8_lossy(field).into_owned();
-    let (major, minor) = std::str::from_utf8(number).ok()?.split_once(':')?;
     let mut mount = Mount {
         id: std::str::from_utf8(id).ok()?.parse().ok()?,
-        fs: FsId { major: major.parse().ok()?, minor: minor.parse().ok()? },
+        fs: FsId::parse(std::str::from_utf8(number).ok()?)?,
+        root: unescape(root),
         point: unescape(point),
         kind: String::from_utf8_lossy(unescape(kind).as_os_str().as_bytes()).into_owned(),
         source: unescape(source),

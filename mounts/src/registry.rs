@@ -18,12 +18,14 @@ use block::ofd::{self, LockType};
 use serde::{Deserialize, Serialize};
 use support::proc;
 use support::process::ProcessHandle;
-use support::runtime_files::folders;
+use support::runtime_files;
 
 use crate::mountinfo::FsId;
 
 /// The maximum length of a record, in bytes. Paths are limited, so a valid record is shorter.
 const RECORD_MAX_BYTES: u64 = 64 << 10;
+const RECORD: &str = "json";
+const STANDBY: &str = "standby";
 /// The extension of the file that [`obstacle`] reads.
 const OBSTACLE: &str = "obstacle";
 
@@ -63,35 +65,23 @@ pub enum State {
 }
 
 impl Record {
-    /// The record of this process when it begins to serve.
-    #[must_use]
-    pub fn of_this(device: &Path, mounted_on: &Path, shared: bool, volume: [u8; 16]) -> Self {
-        Self {
-            pid: std::process::id(),
-            device: device.to_owned(),
-            mounted_on: mounted_on.to_owned(),
-            shared,
-            volume: Some(volume),
-            state: State::Serving,
-        }
-    }
-
     /// The record of the daemon of `fs`, whether that daemon is alive or dead.
     #[must_use]
     pub fn left_by(fs: FsId) -> Option<Self> {
-        folders().iter().find_map(|folder| read(&mut File::open(file_of(folder, fs)).ok()?).ok())
+        files_of(fs, RECORD).find_map(|path| read(&mut File::open(path).ok()?).ok())
     }
 
     /// Removes the record that a dead daemon of `fs` has left.
     pub fn forget(fs: FsId) {
-        for folder in folders().iter() {
-            _ = std::fs::remove_file(file_of(folder, fs));
+        for path in files_of(fs, RECORD) {
+            _ = std::fs::remove_file(path);
         }
     }
 }
 
-fn file_of(folder: &Path, fs: FsId) -> PathBuf {
-    folder.join(format!("{fs}.json"))
+/// The paths that a file about `fs` can have.
+fn files_of(fs: FsId, extension: &str) -> impl Iterator<Item = PathBuf> {
+    runtime_files::named(format!("{fs}.{extension}"))
 }
 
 /// A marker file which shows that a guardian holds the connection of a mount for the next daemon. It is valid only
@@ -105,8 +95,7 @@ pub struct StandbyMarker {
 impl StandbyMarker {
     /// Creates and locks the marker file. Returns `None` if no runtime directory is writable.
     pub fn create(fs: FsId) -> Option<Self> {
-        folders().iter().find_map(|folder| {
-            let path = file_of(folder, fs).with_extension("standby");
+        files_of(fs, STANDBY).find_map(|path| {
             std::fs::remove_file(&path).ok();
             std::fs::remove_file(path.with_extension(OBSTACLE)).ok();
             let file = File::create_new(&path).ok()?;
@@ -121,16 +110,13 @@ impl StandbyMarker {
 
     /// Records why a new daemon could not take over. The guardian removes that file together with its marker.
     pub fn note_obstacle(fs: FsId, reason: &str) {
-        let markers = folders().into_iter().map(|folder| file_of(&folder, fs).with_extension("standby"));
-        for marker in markers.filter(|marker| marker.exists()) {
+        for marker in files_of(fs, STANDBY).filter(|marker| marker.exists()) {
             _ = std::fs::write(marker.with_extension(OBSTACLE), reason);
         }
     }
 
     fn find(fs: FsId) -> Option<File> {
-        let mut markers =
-            folders().into_iter().filter_map(|it| File::open(file_of(&it, fs).with_extension("standby")).ok());
-        markers.find(|marker| ofd::is_locked(marker).is_ok_and(|is_locked| is_locked))
+        files_of(fs, STANDBY).find_map(|path| open_if_locked(&path))
     }
 
     /// For how long `fs` has had no daemon.
@@ -154,7 +140,7 @@ impl Drop for StandbyMarker {
 /// Why the last attempt to replace the daemon of `fs` has failed.
 #[must_use]
 pub fn obstacle(fs: FsId) -> Option<Vec<u8>> {
-    folders().iter().find_map(|folder| std::fs::read(file_of(folder, fs).with_extension(OBSTACLE)).ok())
+    files_of(fs, OBSTACLE).find_map(|path| std::fs::read(path).ok())
 }
 
 /// Whether programs that use `fs` wait for a new daemon.
@@ -183,6 +169,10 @@ pub struct Registered {
     pub record: Record,
 }
 
+pub(crate) fn open_if_locked(path: &Path) -> Option<File> {
+    File::open(path).ok().filter(|file| ofd::is_locked(file).unwrap_or(false))
+}
+
 /// The control socket that belongs to a record.
 fn socket_of(record: &Path) -> PathBuf {
     record.with_extension("sock")
@@ -195,7 +185,7 @@ impl Registration {
     /// No runtime directory is writable.
     pub fn new(fs: FsId, record: &Record) -> io::Result<Self> {
         let mut error = io::Error::from(io::ErrorKind::NotFound);
-        for folder in folders() {
+        for folder in runtime_files::folders() {
             match Self::new_in(&folder, fs, record.clone()) {
                 Ok(registration) => return Ok(registration),
                 Err(failed) => error = failed,
@@ -206,7 +196,7 @@ impl Registration {
 
     fn new_in(folder: &Path, fs: FsId, record: Record) -> io::Result<Self> {
         std::fs::create_dir_all(folder)?;
-        let path = file_of(folder, fs);
+        let path = folder.join(format!("{fs}.{RECORD}"));
         // The device number belongs to this daemon's live mount, so an existing record is obsolete. It is stale, or its
         // daemon is still writing back after an unmount and no longer needs the path. If /run is full, a new file would
         // get no space, so a stale record is reused.
@@ -271,13 +261,18 @@ impl Registered {
     /// The living daemon of `fs`, if one is registered.
     #[must_use]
     pub fn of(fs: FsId) -> Option<Self> {
-        folders().iter().find_map(|folder| Self::open(&file_of(folder, fs)))
+        files_of(fs, RECORD).find_map(|path| Self::open(&path))
     }
 
     /// The living daemon that serves `device`, if one is registered.
     #[must_use]
     pub fn serving(device: &Path) -> Option<Self> {
         Self::all().into_iter().find(|found| found.record.device == device)
+    }
+
+    /// Whether the daemon served requests when its record was last read.
+    pub fn is_serving(&self) -> bool {
+        self.record.state == State::Serving
     }
 
     /// A live daemon that prevents a new mount of `device`. If the new mount is shared (`shares`), other shared mounts
@@ -290,15 +285,12 @@ impl Registered {
     /// All living daemons that are registered.
     #[must_use]
     pub fn all() -> Vec<Self> {
-        let files = folders().into_iter().filter_map(|folder| std::fs::read_dir(folder).ok()).flatten().flatten();
-        let records = files.map(|file| file.path()).filter(|path| path.extension().is_some_and(|kind| kind == "json"));
-        records.filter_map(|path| Self::open(&path)).collect()
+        runtime_files::with_extension(RECORD).filter_map(|path| Self::open(&path)).collect()
     }
 
     /// The filesystem that the daemon serves.
     pub(crate) fn fs(&self) -> Option<FsId> {
-        let (major, minor) = self.path.file_stem()?.to_str()?.split_once(':')?;
-        Some(FsId { major: major.parse().ok()?, minor: minor.parse().ok()? })
+        FsId::parse(self.path.file_stem()?.to_str()?)
     }
 
     /// The path of the daemon's control socket.
@@ -309,10 +301,7 @@ impl Registered {
 
     /// Returns `None` if the file is not locked, which means that the record is stale.
     fn open(path: &Path) -> Option<Self> {
-        let mut file = File::open(path).ok()?;
-        if !ofd::is_locked(&file).is_ok_and(|is_locked| is_locked) {
-            return None;
-        }
+        let mut file = open_if_locked(path)?;
         let record = read(&mut file).ok()?;
         Some(Self { file, path: path.to_owned(), process: process_of(&record), record })
     }
@@ -366,7 +355,14 @@ mod tests {
     const FS: FsId = FsId { major: 0, minor: 7 };
 
     fn record(device: &str) -> Record {
-        Record::of_this(Path::new(device), Path::new("/mnt"), false, [1; 16])
+        Record {
+            pid: std::process::id(),
+            device: device.into(),
+            mounted_on: "/mnt".into(),
+            shared: false,
+            volume: Some([1; 16]),
+            state: State::Serving,
+        }
     }
 
     fn folder(name: &str) -> PathBuf {

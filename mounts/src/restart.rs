@@ -79,13 +79,14 @@ pub fn restart(spec: &Path) -> Result<(PathBuf, Takeover), RestartError> {
         Ok(_) | Err(ControlError::Unreachable { .. }) if old.is_exiting() => {}
         result => drop(result?),
     }
-    let fs = old.fs();
+    let fs = old.registered.fs();
+    let old_pid = old.registered.record.pid;
     let began = Instant::now();
     while began.elapsed() < WAIT_MAX {
         if fs.is_none_or(|fs| connection::is_alive(fs) == Some(false)) {
             return Err(RestartError::Unmounted);
         }
-        let new = fs.and_then(Registered::of).filter(|new| new.record.pid != old.pid()).map(Daemon::from);
+        let new = fs.and_then(Registered::of).filter(|new| new.record.pid != old_pid).map(Daemon::from);
         if let Some(takeover) = new.and_then(|new| new.takeover().ok().flatten()) {
             let is_other = proc::link(takeover.pid, "exe").is_ok_and(|it| it != program);
             return if is_other {
@@ -108,10 +109,8 @@ fn check_releases(daemon: &Daemon) -> Result<(), RestartError> {
         Err(ControlError::Refused { .. }) => return Ok(()),
         Err(error) => return Err(error.into()),
     };
-    versions
-        .into_values()
-        .find(|it| !release::is_supported(it))
-        .map_or(Ok(()), |version| Err(RestartError::OldRelease(version)))
+    let old = versions.into_values().find(|it| !release::is_supported(it));
+    old.map_or(Ok(()), |version| Err(RestartError::OldRelease(version)))
 }
 
 impl Daemon {
@@ -124,7 +123,7 @@ impl Daemon {
     }
 
     pub(crate) fn is_exiting(&self) -> bool {
-        let is_serving = |found: &Registered| found.record.state == crate::registry::State::Serving;
-        self.fs().and_then(Registered::of).filter(is_serving).is_none_or(|found| found.record.pid != self.pid())
+        let current = self.registered.fs().and_then(Registered::of).filter(Registered::is_serving);
+        current.is_none_or(|found| found.record.pid != self.registered.record.pid)
     }
 }

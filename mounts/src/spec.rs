@@ -69,9 +69,7 @@ fn encoded(value: &str) -> String {
         if c.is_ascii_alphanumeric() || "#+-.:=@_".contains(c) || !c.is_ascii() {
             name.push(c);
         } else {
-            for byte in c.to_string().bytes() {
-                name.push_str(&format!("\\x{byte:02x}"));
-            }
+            name.push_str(&format!("\\x{:02x}", u32::from(c)));
         }
     }
     name

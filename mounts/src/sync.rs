@@ -100,28 +100,19 @@ fn sync_mount(mount: &Mount) -> Result<(), SyncError> {
     }
 }
 
-/// Completes a sync(2) or syncfs(2) that writes the anchor of `fs`, and returns whether it succeeds.
-#[must_use]
-pub fn commit_for_anchor(fs: FsId) -> bool {
-    commit_mount(fs, true).is_ok()
-}
-
-/// Makes the changes durable that programs have made through a mount of `fs` which is gone now.
+/// Sends [`Command::Commit`] without accessing the mount. A mount without a daemon has nothing left to write,
+/// and sync(2) blocks the whole host. So this waits only briefly for a new daemon, and then takes the guardian's verdict.
+///
+/// `is_sync`: the commit completes a sync(2) or syncfs(2) that writes the anchor of `fs`. Otherwise it follows an unmount.
 ///
 /// # Errors
 /// The commit has failed, or the daemon has died with changes.
-pub fn commit_for_unmount(fs: FsId) -> Result<(), SyncError> {
-    commit_mount(fs, false)
-}
-
-/// Sends [`Command::Commit`] without accessing the mount. A mount without a daemon has nothing left to write,
-/// and sync(2) blocks the whole host. So this waits only briefly for a new daemon, and then takes the guardian's verdict.
-fn commit_mount(fs: FsId, is_sync: bool) -> Result<(), SyncError> {
+pub fn commit_mount(fs: FsId, is_sync: bool) -> Result<(), SyncError> {
     let mut last_seen = Instant::now();
     while connection::is_alive(fs) != Some(false) {
         let registered = Registered::of(fs);
         let is_writing = registered.as_ref().is_some_and(|found| found.record.state == State::Stopping);
-        if let Some(daemon) = registered.filter(|found| found.record.state == State::Serving).map(Daemon::from) {
+        if let Some(daemon) = registered.filter(Registered::is_serving).map(Daemon::from) {
             let result = outcome(&daemon, daemon.mounted_on(), previous_release::commit(&daemon, is_sync));
             if !matches!(result, Err(SyncError::NoDaemon(_))) {
                 return result;
@@ -146,18 +137,15 @@ fn commit_mount(fs: FsId, is_sync: bool) -> Result<(), SyncError> {
 
 /// Interprets the reply to a commit.
 fn outcome(daemon: &Daemon, point: &Path, reply: Result<(), ControlError>) -> Result<(), SyncError> {
-    match reply {
-        Ok(()) => Ok(()),
-        Err(ControlError::Unreachable { .. }) => Err(SyncError::NoDaemon(point.to_owned())),
-        Err(ControlError::Refused { errno, .. }) if errno == Errno::AGAIN.raw_os_error() => {
-            Err(SyncError::NoDaemon(point.to_owned()))
-        }
+    let Err(error) = reply else { return Ok(()) };
+    let is_gone = match error {
+        ControlError::Unreachable { .. } => true,
+        ControlError::Refused { errno, .. } if errno == Errno::AGAIN.raw_os_error() => true,
         // EIO may report lost changes, which a new mount would not report again.
-        Err(ControlError::Refused { errno, .. }) if errno != Errno::IO.raw_os_error() && daemon.is_exiting() => {
-            Err(SyncError::NoDaemon(point.to_owned()))
-        }
-        Err(error) => Err(SyncError::Commit(error)),
-    }
+        ControlError::Refused { errno, .. } => errno != Errno::IO.raw_os_error() && daemon.is_exiting(),
+        _ => false,
+    };
+    Err(if is_gone { SyncError::NoDaemon(point.to_owned()) } else { SyncError::Commit(error) })
 }
 
 /// Sends the pages that were dirtied through mmap to the daemon.

@@ -175,8 +175,7 @@ pub fn set_readahead(fs: FsId, bytes: u32) {
 /// # Errors
 /// mountinfo cannot be read, or no lunfs volume is mounted there.
 pub fn mounted_at(point: &Path) -> io::Result<mountinfo::Mount> {
-    let mounts = mountinfo::read()?;
-    mountinfo::at(&mounts, point).filter(|mount| mount.is_ours()).cloned().ok_or_else(|| {
+    mountinfo::ours_at(point)?.ok_or_else(|| {
         let shown = point.as_os_str().as_bytes().escape_ascii();
         io::Error::new(io::ErrorKind::NotFound, format!("no lunfs volume is mounted on {shown}"))
     })

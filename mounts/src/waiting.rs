@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 
 use block::ofd::{self, LockType};
 use serde::{Deserialize, Serialize};
-use support::runtime_files::folders;
+use support::runtime_files;
 
 const EXTENSION: &str = "waiting";
 /// Two paths and the names of all nodes are shorter.
@@ -32,9 +32,8 @@ impl WaitingMount {
     /// The waiting mounts of this host.
     #[must_use]
     pub fn all() -> Vec<Self> {
-        let files = folders().into_iter().filter_map(|folder| std::fs::read_dir(folder).ok()).flatten().flatten();
-        let notes = files.map(|file| file.path()).filter(|path| path.extension().is_some_and(|it| it == EXTENSION));
-        let mut mounts: Vec<Self> = notes.filter_map(|path| Self::read(&path)).collect();
+        let mut mounts: Vec<Self> =
+            runtime_files::with_extension(EXTENSION).filter_map(|path| Self::read(&path)).collect();
         // A mount has two notes while its reason changes.
         mounts.sort_by(|one, other| one.target.cmp(&other.target));
         mounts.dedup_by(|one, other| one.target == other.target);
@@ -42,14 +41,14 @@ impl WaitingMount {
     }
 
     fn read(path: &Path) -> Option<Self> {
-        let file = File::open(path).ok().filter(|file| ofd::is_locked(file).unwrap_or(false))?;
+        let file = crate::registry::open_if_locked(path)?;
         serde_json::from_reader(io::BufReader::new(file.take(NOTE_MAX_BYTES))).ok()
     }
 
     /// Publishes this mount until the result is dropped. `None`: no runtime directory is writable.
     #[must_use]
     pub fn publish(&self) -> Option<WaitingNote> {
-        folders().iter().find_map(|folder| self.publish_in(folder).ok())
+        runtime_files::folders().iter().find_map(|folder| self.publish_in(folder).ok())
     }
 
     fn publish_in(&self, folder: &Path) -> io::Result<WaitingNote> {

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
+use std::sync::LazyLock;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -214,7 +215,7 @@ impl Catalog {
     }
 
     pub(crate) fn options(&self, service: &Service) -> &Options {
-        static DEFAULT: Options = Options::DEFAULT;
+        static DEFAULT: LazyLock<Options> = LazyLock::new(Options::default);
         self.options.get(&service.definition.name).unwrap_or(&DEFAULT)
     }
 
@@ -251,6 +252,11 @@ impl Catalog {
         groups
     }
 
+    /// The group that contains the service `name`; empty if there is no such service.
+    pub(crate) fn group(&self, name: &str) -> Vec<&Service> {
+        self.groups().into_iter().find(|group| group.iter().any(|it| it.definition.name == name)).unwrap_or_default()
+    }
+
     /// The longest time that it takes to stop all services of a node, each after its dependents.
     pub(crate) fn stop_timeout(&self) -> Duration {
         let of = |service: &Service| self.options(service).stop_timeout() + KILL_ALLOWANCE;
@@ -260,7 +266,7 @@ impl Catalog {
     /// Checks the catalog, and selects the oldest format that can hold it.
     pub(crate) fn validated(mut self) -> Result<Self, Rejection> {
         let names: BTreeSet<&String> = self.services.iter().map(|service| &service.definition.name).collect();
-        self.options.retain(|name, options| names.contains(name) && *options != Options::DEFAULT);
+        self.options.retain(|name, options| names.contains(name) && *options != Options::default());
         self.restarted_at.retain(|name, _| names.contains(name));
         self.unmanaged.retain(|name| self.services.iter().any(|it| it.enabled && it.definition.name == *name));
         let is_basic = self.options.is_empty() && self.standby.is_empty() && self.handover.is_empty();

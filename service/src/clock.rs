@@ -1,5 +1,7 @@
 //! The clocks that all processes of a host share.
 
+use std::time::Duration;
+
 use cluster::id::Tick;
 use rustix::time::{ClockId, clock_gettime};
 
@@ -14,8 +16,5 @@ pub(crate) fn monotonic_micros() -> u64 {
 }
 
 fn micros(clock: ClockId) -> u64 {
-    let time = clock_gettime(clock);
-    let seconds = u64::try_from(time.tv_sec).unwrap_or(0);
-    let nanos = u64::try_from(time.tv_nsec).unwrap_or(0);
-    seconds.saturating_mul(1_000_000).saturating_add(nanos / 1000)
+    Duration::try_from(clock_gettime(clock)).unwrap_or_default().as_micros().try_into().unwrap_or(u64::MAX)
 }

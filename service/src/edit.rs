@@ -86,16 +86,11 @@ impl Effect {
 }
 
 impl Catalog {
-    /// The catalog after `change`.
+    /// The catalog after `edit`. It keeps its revision if nothing changes.
     ///
     /// # Errors
     /// The service is unknown, or the result would be invalid.
-    pub fn with(&self, change: &Change) -> Result<Self, Invalid> {
-        Ok(self.edited(&Edit::Change(change.clone()))?)
-    }
-
-    /// The catalog after `edit`. It keeps its revision if nothing changes.
-    pub(crate) fn edited(&self, edit: &Edit) -> Result<Self, Rejection> {
+    pub fn edited(&self, edit: &Edit) -> Result<Self, Rejection> {
         let mut next = self.clone();
         next.revision = self.revision.wrapping_add(1);
         next.apply(edit)?;
@@ -112,9 +107,7 @@ impl Catalog {
     /// Refuses to change a group with an unmanaged service, because no node would carry the change out.
     fn check_unmanaged_groups(&self, next: &Self) -> Result<(), Rejection> {
         let group = |catalog: &Self, name: &str| -> Vec<(Service, Options)> {
-            let mut groups = catalog.groups().into_iter();
-            let members = groups.find(|group| group.iter().any(|it| it.definition.name == name)).unwrap_or_default();
-            members.into_iter().map(|service| (service.clone(), catalog.options(service).clone())).collect()
+            catalog.group(name).into_iter().map(|it| (it.clone(), catalog.options(it).clone())).collect()
         };
         match self.unmanaged.iter().find(|name| group(self, name) != group(next, name)) {
             Some(name) => {
@@ -129,7 +122,7 @@ impl Catalog {
     fn apply(&mut self, edit: &Edit) -> Result<(), Invalid> {
         let revision = self.revision;
         match edit {
-            Edit::Change(Change::Add(definition)) => self.add(&Spec::new(definition.clone(), Options::DEFAULT)),
+            Edit::Change(Change::Add(definition)) => self.add(&Spec::new(definition.clone(), Options::default())),
             Edit::Add(spec) => self.add(spec),
             Edit::Change(Change::Remove(name)) => {
                 self.find(name)?;
@@ -168,7 +161,7 @@ impl Catalog {
             }
             Edit::Unmanage(name) => {
                 require!(self.find(name)?.enabled, "service {name} is disabled; enable it first");
-                let group: Vec<String> = self.group_of(name).map(|service| service.definition.name.clone()).collect();
+                let group: Vec<String> = self.group(name).iter().map(|it| it.definition.name.clone()).collect();
                 self.unmanaged.extend(group);
             }
             Edit::Manage(name) => {
@@ -246,8 +239,7 @@ impl Catalog {
     }
 
     fn group_of(&mut self, name: &str) -> impl Iterator<Item = &mut Service> {
-        let group = self.groups().into_iter().find(|group| group.iter().any(|it| it.definition.name == name));
-        let keys: Vec<_> = group.into_iter().flatten().map(Service::key).collect();
+        let keys: Vec<_> = self.group(name).into_iter().map(Service::key).collect();
         self.services.iter_mut().filter(move |service| keys.contains(&service.key()))
     }
 
@@ -258,9 +250,8 @@ impl Catalog {
         let mut handover = std::mem::take(&mut self.handover);
         for old in &previous.services {
             let has_new_program = |new: &Service| {
-                previous
-                    .service(&new.definition.name)
-                    .is_none_or(|old| old.definition.program != new.definition.program)
+                let old = previous.service(&new.definition.name);
+                old.is_none_or(|old| old.definition.program != new.definition.program)
             };
             let drops_program = self.service(&old.definition.name).is_some_and(has_new_program);
             let is_heir = |new: &&Service| {

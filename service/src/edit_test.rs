@@ -64,7 +64,12 @@ fn an_order_that_no_node_could_follow_is_refused() {
     assert!(refusal(&[spec("a", &[], &["b"])]).contains("would not be defined"));
     assert!(refusal(&[spec("a", &["n1"], &["b"]), spec("b", &["n2"], &[])]).contains("no node in common"));
     let pair = catalog(&[spec("web", &[], &["db"]), spec("db", &[], &[])]);
-    assert!(pair.with(&Change::Remove("db".to_owned())).unwrap_err().to_string().contains("web starts after 'db'"));
+    assert!(
+        pair.edited(&Edit::Change(Change::Remove("db".to_owned())))
+            .unwrap_err()
+            .to_string()
+            .contains("web starts after 'db'")
+    );
 }
 
 #[test]
@@ -104,7 +109,7 @@ fn only_disable_and_manage_change_an_unmanaged_group() {
         assert!(unmanaged.edited(&edit).unwrap_err().reason.contains("is unmanaged"), "{edit:?}");
     }
     assert_eq!(unmanaged.edited(&apply(&[db, web])).unwrap().unmanaged, unmanaged.unmanaged);
-    let disabled = unmanaged.with(&Change::Disable("web".into())).unwrap();
+    let disabled = unmanaged.edited(&Edit::Change(Change::Disable("web".into()))).unwrap();
     assert_eq!(Vec::from_iter(&disabled.unmanaged), ["db"]);
     let managed = disabled.edited(&Edit::Manage("web".into())).unwrap();
     assert!(managed.unmanaged.is_empty() && !managed.service("web").unwrap().enabled);

@@ -5,6 +5,7 @@ use proptest::test_runner::{Config, RngSeed};
 
 use crate::catalog::{CATALOG_MAX_BYTES, Catalog, Change, Key, SERVICES_MAX};
 use crate::definition::{Address, COMMAND_MAX_BYTES, Check, Definition, Program};
+use crate::edit::Edit;
 use crate::status::{Cause, Phase, Status, StatusEntry};
 
 /// The first stored format. Later releases must read it.
@@ -47,11 +48,12 @@ fn changes_beyond_the_limits_or_in_conflict_are_refused() {
         (adding("other", command(0)), "empty"),
         (Change::Move { name: "web".to_owned(), node: "c".to_owned() }, "may not run on c"),
     ] {
-        assert!(stored.with(&change).unwrap_err().to_string().contains(reason), "{reason}");
+        assert!(stored.edited(&Edit::Change(change)).unwrap_err().to_string().contains(reason), "{reason}");
     }
-    let add = |catalog: Catalog, index| catalog.with(&adding(&format!("s{index}"), command(4000))).unwrap();
+    let add =
+        |catalog: Catalog, index| catalog.edited(&Edit::Change(adding(&format!("s{index}"), command(4000)))).unwrap();
     let full = (0..SERVICES_MAX).fold(Catalog::default(), add);
-    assert!(full.with(&adding("more", command(1))).unwrap_err().to_string().contains("at most"));
+    assert!(full.edited(&Edit::Change(adding("more", command(1)))).unwrap_err().to_string().contains("at most"));
     assert!(full.encode().is_err() && Catalog::decode(&[b' '; CATALOG_MAX_BYTES + 1]).is_err());
 }
 
@@ -95,7 +97,7 @@ proptest! {
 
     #[test]
     fn any_argument_survives_storage(words in prop::collection::vec("[^\0]{1,20}", 1..5)) {
-        let catalog = Catalog::default().with(&adding("app", Program::Command(words))).unwrap();
+        let catalog = Catalog::default().edited(&Edit::Change(adding("app", Program::Command(words)))).unwrap();
         prop_assert_eq!(Catalog::decode(&catalog.encode().unwrap()), Ok(catalog));
     }
 

@@ -108,11 +108,8 @@ impl Locks {
                 let Some(request) = table.requests.get(lock) else { return false };
                 if let Some(responder) = request.responder.clone() {
                     drop(table);
-                    self.manager.submit(Input::GlimpseCallback {
-                        requester: *requester,
-                        glimpse: *glimpse,
-                        value: responder(*requester),
-                    });
+                    let value = responder(*requester);
+                    self.manager.submit(Input::GlimpseCallback { requester: *requester, glimpse: *glimpse, value });
                     return true;
                 }
                 match request.beacon {
@@ -189,37 +186,25 @@ impl Locks {
     }
 
     pub(crate) fn request_service_lock(self: &Arc<Self>, key: Key) -> ExclusiveLock {
-        self.request_lock(ResourceName { class: OWNERSHIP, number: key.0.into(), generation: 0 }, None)
+        self.request(ResourceName { class: OWNERSHIP, number: key.0.into(), generation: 0 }, None, None)
     }
 
     pub(crate) fn request_catalog_lock(self: &Arc<Self>) -> ExclusiveLock {
-        self.request_lock(ResourceName { class: CATALOG, number: 0, generation: 0 }, None)
+        self.request(ResourceName { class: CATALOG, number: 0, generation: 0 }, None, None)
     }
 
     /// Acquires an exclusive lock for another part of the node, and holds it until the result is dropped. `None` if the
     /// request is refused.
     pub async fn hold(self: &Arc<Self>, name: ResourceName) -> Option<impl Send + use<>> {
-        let lock = self.request_lock(name, None);
+        let lock = self.request(name, None, None);
         lock.granted().await.then_some(lock)
     }
 
     pub(crate) fn request_beacon(self: &Arc<Self>, own: NodeId, beacon: Beacon) -> ExclusiveLock {
-        self.request_lock(beacon.of(own), Some(beacon))
+        self.request(beacon.of(own), Some(beacon), None)
     }
 
-    pub(crate) fn request_responder_beacon(
-        self: &Arc<Self>,
-        name: ResourceName,
-        responder: Responder,
-    ) -> ExclusiveLock {
-        self.request(name, None, Some(responder))
-    }
-
-    fn request_lock(self: &Arc<Self>, name: ResourceName, beacon: Option<Beacon>) -> ExclusiveLock {
-        self.request(name, beacon, None)
-    }
-
-    fn request(
+    pub(crate) fn request(
         self: &Arc<Self>,
         name: ResourceName,
         beacon: Option<Beacon>,

@@ -34,16 +34,6 @@ pub struct Options {
 }
 
 impl Options {
-    pub(crate) const DEFAULT: Self = Self {
-        after: Vec::new(),
-        user: None,
-        env: BTreeMap::new(),
-        start_timeout_ms: None,
-        stop_timeout_ms: None,
-        check_interval_ms: None,
-        failback_delay_ms: None,
-    };
-
     /// The start timeout, or its default.
     #[must_use]
     pub fn start_timeout(&self) -> Duration {
@@ -135,15 +125,10 @@ impl Spec {
     /// Whether both need the same programs and user on a host.
     #[must_use]
     pub fn has_same_needs(&self, other: &Self) -> bool {
-        let needs = |Self { definition, options }: &Self| {
-            (
-                definition.program.clone(),
-                definition.check.clone(),
-                options.user.clone(),
-                options.env.get("PATH").cloned(),
-            )
-        };
-        needs(self) == needs(other)
+        self.definition.program == other.definition.program
+            && self.definition.check == other.definition.check
+            && self.options.user == other.options.user
+            && self.options.env.get("PATH") == other.options.env.get("PATH")
     }
 
     /// Whether an instance that was started as `self` must be restarted to become `next`.

@@ -57,8 +57,6 @@ pub(crate) struct Job {
     pub(crate) node: String,
     /// The bytes of the mount point's path.
     pub(crate) mount: std::ffi::OsString,
-    /// The arguments that make this executable call [`launch`](crate::supervisor::launch).
-    pub(crate) launcher: Vec<String>,
     /// `None`: the program is a command, or the host has no systemctl.
     pub(crate) unit: Option<Unit>,
     /// `None`: the program is a unit.

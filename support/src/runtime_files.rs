@@ -11,3 +11,14 @@ pub fn folders() -> Vec<PathBuf> {
     }
     folders
 }
+
+/// The paths that a file of this name can have, in the order of [`folders`].
+pub fn named(name: String) -> impl Iterator<Item = PathBuf> {
+    folders().into_iter().map(move |folder| folder.join(&name))
+}
+
+/// The existing files with this extension.
+pub fn with_extension(extension: &str) -> impl Iterator<Item = PathBuf> {
+    let files = folders().into_iter().flat_map(std::fs::read_dir).flatten().flatten();
+    files.map(|file| file.path()).filter(move |path| path.extension().is_some_and(|it| it == extension))
+}

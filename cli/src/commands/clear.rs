@@ -50,7 +50,7 @@ impl Run for Clear {
                 let program = daemon.symptoms().ok().and_then(|symptoms| symptoms.event_program);
                 program_failure =
                     program.and_then(|program| program.failure).map(|(_, cause)| escape(cause.as_bytes()));
-                (daemon.device().to_owned(), daemon.clear()?)
+                (daemon.device().to_owned(), daemon.reply_to(control::Command::Clear)?)
             }
             ResolvedSpec::Device(device) => {
                 let point = target::resolve(&self.spec).unwrap_or_else(|_| self.spec.clone());

@@ -40,7 +40,7 @@ impl Run for Df {
         };
         let replies = concurrently(daemons, |daemon| {
             let daemon = daemon.with_time_limit(DAEMON_MAX);
-            (daemon.space(), daemon.is_overdue(), daemon)
+            (daemon.reply_to::<Space>(control::Command::Space), daemon.is_overdue(), daemon)
         });
         let mut spaces = Vec::new();
         let mut hung = Vec::new();

@@ -161,7 +161,9 @@ fn set(spec: &Path, arguments: &[String]) -> anyhow::Result<FenceReport> {
         configure_host(&before.host_file, policy, agent_file, watchdog)?;
     }
     let mut after = match &resolved {
-        ResolvedSpec::Mounted(daemon) => daemon.set_fencing(methods::words(policy))?,
+        ResolvedSpec::Mounted(daemon) => {
+            daemon.reply_to(control::Command::SetFencing { methods: methods::words(policy) })?
+        }
         ResolvedSpec::Device(device) => {
             let hint = "cannot write the policy; if other nodes have reserved the disk, run the command on one of them";
             on_disk(device, true, async |area| area.set_policy(policy).await.context(hint))?;
@@ -267,7 +269,7 @@ fn test(spec: &Path, node: String, yes: bool, format: Format) -> anyhow::Result<
     }
     // Before the test, which fences the node even if this command is interrupted.
     history::record(spec);
-    let result = daemon.test_fencing(node)?;
+    let result: control::fence::FenceTest = daemon.reply_to(control::Command::TestFencing { node })?;
     let mut out = Printer::new(format);
     out.field("node", escape(result.node.as_bytes()))?;
     out.field("method", result.method)?;

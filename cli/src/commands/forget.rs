@@ -50,7 +50,7 @@ impl Run for Forget {
         ensure!(!self.node.contains(char::is_control), "{shown}: no such offline node; see 'lunfs status'");
         let notes = match ResolvedSpec::find(&self.spec)? {
             ResolvedSpec::Mounted(daemon) => {
-                daemon.forget(self.node.clone())?;
+                daemon.reply_to::<()>(control::Command::Forget { node: self.node.clone() })?;
                 history::record(&self.spec);
                 remove_traces(&daemon, &self.node)
             }

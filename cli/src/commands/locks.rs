@@ -77,7 +77,7 @@ impl Run for LocksCommand {
             show_contention(&mut out, &source::contention(&daemon, None)?.locks)?;
             return out.finish();
         }
-        let locks = daemon.locks()?;
+        let locks: Locks = daemon.reply_to(control::Command::Locks)?;
         let file_locks = daemon.file_locks(None)?;
         show_file_locks(&mut out, &file_locks)?;
         if out.is_json() {

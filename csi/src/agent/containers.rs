@@ -48,7 +48,9 @@ impl Restarter {
     }
 
     pub(super) fn step(&mut self) -> anyhow::Result<()> {
-        let Some((pool, daemon)) = status::mount(&self.point)?.zip(status::daemon(&self.point)) else { return Ok(()) };
+        let Some((pool, daemon)) = mountinfo::ours_at(&self.point)?.zip(status::daemon(&self.point)) else {
+            return Ok(());
+        };
         // The daemon may be exiting. This is not an error, because its successor must be queried without the retry
         // delay.
         let Ok(faults) = daemon.faults() else { return Ok(()) };

@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use control::{Command, NodeState};
 use inspect::presence::Presence;
+use mounts::mountinfo;
 use mounts::registry::Registered;
 use uuid::Uuid;
 
@@ -99,7 +100,7 @@ impl TaintFencer {
     fn incarnations(&self) -> anyhow::Result<(Uuid, Vec<Incarnation>)> {
         let point = self.config.mount_point();
         let asked = Instant::now();
-        let uuid = status::mount(&point)?.and_then(|mount| Registered::of(mount.fs)?.record.volume);
+        let uuid = mountinfo::ours_at(&point)?.and_then(|mount| Registered::of(mount.fs)?.record.volume);
         let nodes = status::daemon(&point).map(|daemon| daemon.nodes()).transpose()?.flatten();
         if let Some((uuid, nodes)) = uuid.zip(nodes) {
             let all = nodes.nodes.into_iter().map(|node| {

@@ -1,8 +1,8 @@
 //! Formats the disk once, keeps the pool mounted while the node needs it, and upgrades its daemon.
 
 use anyhow::{Context, bail, ensure};
-use mounts::mountinfo::Mount;
-use mounts::registry::{self, Registered, State, awaits_daemon};
+use mounts::mountinfo::{self, Mount};
+use mounts::registry::{self, Registered, awaits_daemon};
 use support::proc;
 use uuid::Uuid;
 
@@ -44,7 +44,7 @@ impl Mounter {
         let is_closed = self.cordon.is_closed(&self.api, &self.config)?;
         // The mount point stays unless the node leaves cleanly. A node that has crashed must mount again, because only
         // that confirms its fencing.
-        let is_out = status::mount(&point)?.is_none() && !point.exists();
+        let is_out = mountinfo::ours_at(&point)?.is_none() && !point.exists();
         let idle = if is_out && is_closed && demand::exclude(&point)?.is_some() {
             Some("this node is cordoned or tainted, and stays out of the pool until a pod needs it")
         } else if is_out && !self.config.device.exists() && !status::left_marker(&point).exists() {
@@ -66,7 +66,7 @@ impl Mounter {
 
     fn leave_if_unused(&self) -> anyhow::Result<()> {
         let point = self.config.mount_point();
-        let Some(pool) = status::mount(&point)? else { return Ok(()) };
+        let Some(pool) = mountinfo::ours_at(&point)? else { return Ok(()) };
         // The lock delays the plugins, so it is taken only if a first check finds the pool unused.
         let excluded = if drain::is_used(&pool)? { None } else { demand::exclude(&point)? };
         if excluded.is_none() || drain::is_used(&pool)? || self.daemon().is_err() {
@@ -85,7 +85,7 @@ impl Mounter {
         let host = self.host.clone();
         let point = self.config.mount_point();
         let uuid = self.identify(&host.session()?)?;
-        if status::mount(&point)?.is_none() {
+        if mountinfo::ours_at(&point)?.is_none() {
             // The policy comes first, because a mount decides whether to use reservations. This fails on a reserved
             // disk, and is then repeated after the mount.
             self.policy.apply(&self.config, &host, &self.config.device).ok();
@@ -93,7 +93,7 @@ impl Mounter {
         let session = host.session()?;
         format_lock::set(&self.api, &self.config, false)?;
         session.run("csi", &["leave-at-shutdown".as_ref(), host.link().as_ref(), point.as_ref()])?;
-        if status::mount(&point)?.is_none_or(|mount| is_abandoned(&mount)) {
+        if mountinfo::ours_at(&point)?.is_none_or(|mount| is_abandoned(&mount)) {
             self.mount(&session)?;
         }
         let daemon = self.daemon()?;
@@ -112,9 +112,9 @@ impl Mounter {
     }
 
     fn daemon(&self) -> anyhow::Result<registry::Record> {
-        let mount = status::mount(&self.config.mount_point())?;
+        let mount = mountinfo::ours_at(&self.config.mount_point())?;
         let mount = mount.context("the pool's mount is not visible; the state directory must be on a shared mount")?;
-        let daemon = Registered::of(mount.fs).map(|found| found.record).filter(|it| it.state == State::Serving);
+        let daemon = Registered::of(mount.fs).filter(Registered::is_serving).map(|found| found.record);
         daemon.context("the mount waits for a new daemon; see 'journalctl -t lunfs' on the node")
     }
 
@@ -138,7 +138,8 @@ impl Mounter {
             });
         }
         // The mount of an uninstalled Helm release outlives its ConfigMap.
-        if status::mount(&self.config.mount_point())?.is_some_and(|mount| found.is_none() || !is_abandoned(&mount)) {
+        if mountinfo::ours_at(&self.config.mount_point())?.is_some_and(|mount| found.is_none() || !is_abandoned(&mount))
+        {
             ensure!(
                 found.is_some() && self.daemon()?.volume == found.map(Uuid::into_bytes),
                 "{name} is not the disk of the mounted pool; correct the device, or drain the node and unmount the pool"
@@ -167,7 +168,7 @@ impl Mounter {
     fn mount(&self, session: &HostSession<'_>) -> anyhow::Result<()> {
         let Config { device, node, mount_options, .. } = &self.config;
         let point = self.config.mount_point();
-        if status::mount(&point)?.is_none() {
+        if mountinfo::ours_at(&point)?.is_none() {
             std::fs::create_dir_all(&point).with_context(|| point.display().to_string())?;
         }
         std::fs::remove_file(status::left_marker(&point)).ok();

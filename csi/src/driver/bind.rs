@@ -8,7 +8,7 @@ use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::path::{Path, PathBuf};
 
-use mounts::mountinfo::{self, Mount};
+use mounts::mountinfo::Mount;
 use rustix::fs::{CWD, IFlags, Mode};
 use rustix::io::Errno;
 use rustix::mount::{MountAttrFlags, MountPropagationFlags, MoveMountFlags, OpenTreeFlags, UnmountFlags};
@@ -34,11 +34,6 @@ pub(super) fn flags_of(mount: &Mount) -> MountAttrFlags {
 pub(super) fn resolve(point: &Path) -> io::Result<PathBuf> {
     let (parent, name) = point.parent().zip(point.file_name()).ok_or(Errno::INVAL)?;
     Ok(parent.canonicalize()?.join(name))
-}
-
-/// The mount on `target`, and the directory of its filesystem that it shows.
-pub(super) fn at(target: &Path) -> io::Result<Option<(Mount, PathBuf)>> {
-    Ok(mountinfo::read_with_roots()?.into_iter().rfind(|(mount, _)| mount.point == target))
 }
 
 /// A bind mount that is not attached to the mount tree yet. Closing its descriptor destroys it.

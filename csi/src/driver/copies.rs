@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use control::copy::{BUSY_KEPT, State};
 use parking_lot::Mutex;
@@ -168,8 +168,7 @@ impl Copies {
             }
             if let State::Complete { paused_ms } = report.state {
                 tracing::info!(copy = key, files = report.inodes, read_bytes = report.read_bytes, paused_ms, "copied");
-                let time_s = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
-                return attempt.finish(&self.pool, &report, time_s);
+                return attempt.finish(&self.pool, &report, mounts::faults::now_s());
             }
         }
     }

@@ -50,7 +50,8 @@ pub(super) struct NodeService {
     holders: Arc<Holders>,
     /// The lock that makes the agent mount the pool, and the time at which a call last found the pool unmounted.
     demand: Mutex<Option<(File, Instant)>>,
-    info: NodeGetInfoResponse,
+    name: String,
+    topology: Topology,
     /// The kubelet's pod directory. All target paths are below it.
     pods: PathBuf,
     publishers: Workers,
@@ -61,16 +62,8 @@ pub(super) struct NodeService {
 impl NodeService {
     pub(super) fn new(pool: Arc<Pool>, name: String, topology: Topology, pods: PathBuf, timeout: Duration) -> Self {
         let [publishers, observers] = [(); 2].map(|()| Workers::new(Arc::clone(&pool), timeout));
-        let info = NodeGetInfoResponse { node_id: name, accessible_topology: Some(topology) };
-        Self {
-            holders: Arc::new(Holders::new(Arc::clone(&pool))),
-            demand: Mutex::default(),
-            pool,
-            info,
-            pods,
-            publishers,
-            observers,
-        }
+        let holders = Arc::new(Holders::new(Arc::clone(&pool)));
+        Self { pool, holders, demand: Mutex::default(), name, topology, pods, publishers, observers }
     }
 
     pub(super) fn capabilities() -> CapabilitiesResponse {
@@ -79,8 +72,8 @@ impl NodeService {
 
     /// The kubelet turns the topology into the node's label, and keeps that when a later reply lacks it.
     pub(super) fn info(&self) -> NodeGetInfoResponse {
-        let accessible_topology = self.info.accessible_topology.clone().filter(|_| self.has_disk());
-        NodeGetInfoResponse { accessible_topology, ..self.info.clone() }
+        let accessible_topology = self.has_disk().then(|| self.topology.clone());
+        NodeGetInfoResponse { node_id: self.name.clone(), accessible_topology }
     }
 
     /// Whether this node has the pool's disk. The agent creates the mount point once it has found the pool on the disk.
@@ -151,26 +144,25 @@ impl NodeService {
             access.flags |= MountAttrFlags::MOUNT_ATTR_RDONLY;
         }
         let old = mount_at(&target)?;
-        let is_requested = |mount: &Mount, root: &Path| {
+        let is_requested = |mount: &Mount| {
             mount.fs == pool.fs
-                && shows(root, &id)
+                && shows(mount, &id)
                 && [access.flags, access.mount_flags()].contains(&bind::flags_of(mount))
         };
         match &old {
-            Some((mount, root))
-                if is_requested(mount, root) && !self.confirm(&target, access, bind::flags_of(mount)).await? => {}
-            Some((mount, root)) if is_requested(mount, root) => {
-                if *root != id.path() {
+            Some(mount) if is_requested(mount) && !self.confirm(&target, access, bind::flags_of(mount)).await? => {}
+            Some(mount) if is_requested(mount) => {
+                if mount.root != id.path() {
                     // A container runtime cannot bind a dropped dentry. A lookup restores it.
                     let path = id.path();
                     self.publishers.run(request.target_path, move |pool| pool.open_volume(&id).map(drop)).await?;
-                    if mount_at(&target)?.is_none_or(|(_, root)| root != path) {
+                    if mount_at(&target)?.is_none_or(|mount| mount.root != path) {
                         return Err(Status::already_exists("the mounted directory was replaced; delete the pod"));
                     }
                 }
                 return Ok(());
             }
-            Some((mount, root)) if mount.fs == pool.fs || !shows(root, &id) || !is_dead(mount) => {
+            Some(mount) if mount.fs == pool.fs || !shows(mount, &id) || !is_dead(mount) => {
                 return Err(other_mount());
             }
             _ => {}
@@ -187,7 +179,7 @@ impl NodeService {
         if mount_at(&target)? != old {
             return Err(Status::aborted("another call has changed the target path meanwhile"));
         }
-        if let Some((dead, _)) = &old {
+        if let Some(dead) = &old {
             self.unmount_sub_paths(dead).or_status("unmount the pod's dead subPath mounts")?;
             new.cover(&target).or_status("replace the dead mount, so the pod has to be deleted").map_err(transient)?;
         } else {
@@ -214,7 +206,7 @@ impl NodeService {
         // Stop requesting the pool. The calls for other waiting pods request it again.
         self.demand.lock().take();
         let Some(target) = self.target(&request.target_path)? else { return Ok(()) };
-        while let Some((mount, _)) = mount_at(&target)? {
+        while let Some(mount) = mount_at(&target)? {
             if !mount.is_ours() {
                 return Err(Status::failed_precondition(format!("the target path has a mount of type {}", mount.kind)));
             }
@@ -234,7 +226,7 @@ impl NodeService {
         let id = VolumeId::parse(&request.volume_id)?;
         let absent = || Status::not_found(format!("volume {id} is not published at this path"));
         let target = self.target(&request.volume_path).ok().flatten().ok_or_else(absent)?;
-        mount_at(&target)?.filter(|(mount, root)| mount.is_ours() && shows(root, &id)).ok_or_else(absent)?;
+        mount_at(&target)?.filter(|mount| mount.is_ours() && shows(mount, &id)).ok_or_else(absent)?;
         let measure = move |pool: &Pool| {
             let mut space = rustix::fs::statvfs(&target).or_status("read the usage of the volume")?;
             // The quota is read directly, because a blocked statfs(2) falls back to the figures of the pool.
@@ -279,13 +271,13 @@ fn other_mount() -> Status {
     Status::already_exists("the target path has another mount, or this volume with other flags")
 }
 
-fn mount_at(target: &Path) -> tonic::Result<Option<(Mount, PathBuf)>> {
-    bind::at(target).or_status("read the mount table")
+fn mount_at(target: &Path) -> tonic::Result<Option<Mount>> {
+    Ok(mountinfo::at(&mountinfo::read().or_status("read the mount table")?, target).cloned())
 }
 
 /// Whether `root`, from the mount table, is the volume. The kernel marks a dentry that it has dropped as deleted.
-fn shows(root: &Path, id: &VolumeId) -> bool {
-    root.to_str().is_some_and(|root| Path::new(root.trim_end_matches("//deleted")) == id.path())
+fn shows(mount: &Mount, id: &VolumeId) -> bool {
+    mount.root.to_str().is_some_and(|root| Path::new(root.trim_end_matches("//deleted")) == id.path())
 }
 
 fn is_dead(mount: &Mount) -> bool {

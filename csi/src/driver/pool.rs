@@ -6,7 +6,7 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::path::{Path, PathBuf};
 
 use mounts::client::Daemon;
-use mounts::mountinfo::Mount;
+use mounts::mountinfo::{self, Mount};
 use mounts::registry::Registered;
 use parking_lot::Mutex;
 use rustix::fs::{Mode, OFlags, ResolveFlags};
@@ -44,7 +44,7 @@ impl Pool {
 
     /// The pool's entry in the mount table. Does not access the pool.
     pub(super) fn mount(&self) -> tonic::Result<Mount> {
-        status::mount(&self.point).or_status("read the mount table")?.ok_or_else(|| self.not_mounted())
+        mountinfo::ours_at(&self.point).or_status("read the mount table")?.ok_or_else(|| self.not_mounted())
     }
 
     pub(super) fn daemon(&self) -> tonic::Result<Daemon> {

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 use std::os::fd::OwnedFd;
-use std::time::SystemTime;
 
+use mounts::faults::now_s;
 use rustix::fs::Dir;
 use rustix::io::Errno;
 use tonic::Status;
@@ -31,12 +31,11 @@ pub(super) fn describe(directory: &OwnedFd, id: String, source: &VolumeId) -> Re
 /// The snapshotter repeats its call until the snapshot is ready. It keeps the first time that it gets, and the first size
 /// other than 0.
 pub(super) fn unfinished(id: String, source: &VolumeId) -> Snapshot {
-    let now_s = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
     Snapshot {
         size_bytes: 0,
         snapshot_id: id,
         source_volume_id: source.to_string(),
-        creation_time: Some(Timestamp { seconds: signed(now_s) }),
+        creation_time: Some(Timestamp { seconds: signed(now_s()) }),
         ready_to_use: false,
     }
 }

@@ -38,10 +38,6 @@ impl Inode {
         format!("/proc/self/fd/{}", self.fd.as_raw_fd())
     }
 
-    fn open(&self, access: OFlags) -> Result<OwnedFd, Errno> {
-        rustix::fs::open(self.path(), access | OFlags::NOATIME | OFlags::CLOEXEC, Mode::empty())
-    }
-
     pub(super) const fn is_too_deep(&self) -> bool {
         self.depth > DEPTH_MAX
     }
@@ -51,7 +47,8 @@ impl Inode {
         if self.is_too_deep() {
             return Err(io::Error::other(format!("directories are nested more than {DEPTH_MAX} deep")));
         }
-        for entry in Dir::new(self.open(OFlags::RDONLY)?)? {
+        let flags = OFlags::RDONLY | OFlags::NOATIME | OFlags::CLOEXEC;
+        for entry in Dir::new(rustix::fs::open(self.path(), flags, Mode::empty())?)? {
             let entry = entry?;
             if [c".", c".."].contains(&entry.file_name()) {
                 continue;

@@ -41,9 +41,8 @@ impl Workers {
         work: impl FnOnce(&Pool) -> tonic::Result<T> + Send + 'static,
     ) -> tonic::Result<T> {
         if !self.pending.lock().insert(subject.clone()) {
-            return Err(self
-                .pool
-                .with_health(Code::Aborted, &format!("an earlier call for {subject} is still running")));
+            let failure = format!("an earlier call for {subject} is still running");
+            return Err(self.pool.with_health(Code::Aborted, &failure));
         }
         let pending = Pending(Arc::clone(&self.pending), subject.clone());
         let pool = Arc::clone(&self.pool);

@@ -11,7 +11,7 @@ use rustix::mount::MountFlags;
 use super::error::HelperError;
 use crate::error::DaemonError;
 use crate::server::MountRequest;
-use crate::system::settings::{self, Settings};
+use crate::system::settings;
 
 /// Applies the options of `request` to a mounted volume. When it has become read-only, everything is on disk and the
 /// journal is clean.
@@ -23,13 +23,19 @@ pub fn remount(request: &MountRequest) -> Result<(), HelperError> {
         return Err(DaemonError::NotRoot.into());
     }
     let mount = target::find_mount(&request.target)?;
-    let daemon = Daemon::of(&mount.point).map_err(|error| refused(request, error))?;
-    let volume = daemon.volume().map_err(|error| refused(request, error))?;
+    let refused = |error| HelperError::RemountRefused { target: request.target.clone(), source: Box::new(error) };
+    let daemon = Daemon::of(&mount.point).map_err(refused)?;
+    let volume = daemon.volume().map_err(refused)?;
     // The kernel would write back its dirty data, and block until the thaw.
     if volume.frozen {
         return Err(HelperError::Frozen { path: mount.point, by: volume.frozen_by });
     }
-    refuse_changes(request, &volume.settings)?;
+    // The request may repeat a setting that is fixed at mount time, as mount(8) does with the options from fstab.
+    if !volume.settings.is_empty()
+        && let Some((asked, there)) = settings::first_change(&request.options, &volume.settings)
+    {
+        return Err(HelperError::Settled { target: request.target.clone(), asked, there });
+    }
     let was_read_only =
         rustix::fs::statvfs(&mount.point).is_ok_and(|stat| stat.f_flag.contains(StatVfsMountFlags::RDONLY));
     let flags = request.options.flags;
@@ -39,7 +45,7 @@ pub fn remount(request: &MountRequest) -> Result<(), HelperError> {
             ControlError::Refused { errno, .. } if errno == Errno::ROFS.raw_os_error() => {
                 HelperError::ReadOnlyFromTheStart { target: request.target.clone() }
             }
-            error => refused(request, error),
+            error => refused(error),
         })
     };
     let set_kernel_flags = |flags: MountFlags| {
@@ -62,20 +68,4 @@ pub fn remount(request: &MountRequest) -> Result<(), HelperError> {
         set_daemon_read_only(false)?;
     }
     Ok(())
-}
-
-/// Fails if the request changes a setting that is fixed at mount time. It may repeat one, as mount(8) does with the
-/// options from fstab.
-fn refuse_changes(request: &MountRequest, current: &Settings) -> Result<(), HelperError> {
-    if current.is_empty() {
-        return Ok(());
-    }
-    match settings::first_change(&request.options, current) {
-        Some((asked, there)) => Err(HelperError::Settled { target: request.target.clone(), asked, there }),
-        None => Ok(()),
-    }
-}
-
-fn refused(request: &MountRequest, error: ControlError) -> HelperError {
-    HelperError::RemountRefused { target: request.target.clone(), source: Box::new(error) }
 }

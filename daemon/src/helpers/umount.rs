@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use mounts::client::Daemon;
 use mounts::connection::Connection;
-use mounts::registry::{Registered, StandbyMarker, State, awaits_daemon};
+use mounts::registry::{Record, Registered, StandbyMarker, State, awaits_daemon};
 use mounts::syscall;
 use mounts::{mountinfo, target};
 use node::error::{MountError, one_line};
@@ -98,11 +98,8 @@ pub fn umount(path: &Path, options: UmountOptions) -> Result<Unmounted, HelperEr
     if has_other_mount {
         // A forced unmount has aborted the connection.
         if !options.force && (daemon.is_some() || awaits_daemon(mount.fs)) {
-            let failed = |error: mounts::sync::SyncError| MountError::NotClean {
-                device: mount.source,
-                problem: one_line(&error),
-            };
-            mounts::sync::commit_for_unmount(mount.fs).map_err(failed)?;
+            let failed = |error| MountError::NotClean { device: mount.source, problem: one_line(&error) };
+            mounts::sync::commit_mount(mount.fs, false).map_err(failed)?;
         }
         return Ok(Unmounted::Elsewhere);
     }
@@ -138,13 +135,13 @@ fn explain_wait(device: &Path) -> mpsc::Sender<()> {
 }
 
 fn await_daemon_exit(daemon: Registered) -> Result<(), MountError> {
-    let last = daemon.wait().map_err(MountError::system("waiting for the daemon"))?;
-    match last.state {
-        State::Clean => Ok(()),
-        State::Failed(problem) => Err(MountError::NotClean { device: last.device, problem }),
+    let Record { device, state, .. } = daemon.wait().map_err(MountError::system("waiting for the daemon"))?;
+    let problem = match state {
+        State::Clean => return Ok(()),
+        State::Failed(problem) => problem,
         State::Serving | State::Stopping => {
-            let problem = "the daemon was killed; a peer or the next mount will replay its journal".to_owned();
-            Err(MountError::NotClean { device: last.device, problem })
+            "the daemon was killed; a peer or the next mount will replay its journal".to_owned()
         }
-    }
+    };
+    Err(MountError::NotClean { device, problem })
 }

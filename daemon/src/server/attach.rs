@@ -53,10 +53,8 @@ pub(super) struct Attached {
 }
 
 fn transport_options(options: &Options) -> TransportOptions {
-    let transport = options.transport;
-    let acl = options.fs.acl;
-    let shared = !options.single;
-    TransportOptions { transport, acl, shared, ..TransportOptions::default() }
+    let &Options { transport, single, .. } = options;
+    TransportOptions { transport, acl: options.fs.acl, shared: !single, ..TransportOptions::default() }
 }
 
 /// Takes over the FUSE connection of an earlier daemon.
@@ -101,7 +99,7 @@ fn apply_policy(tracker: &Arc<Tracker>, fs: FsId, plan: &MountPlan<'_>) -> Optio
     if !tracker.has_new_loss() {
         return None;
     }
-    if plan.continues_on_loss {
+    if plan.options.continues_on_loss {
         tracker.end_refusal()
     } else {
         tracker.enforce((fs.major, fs.minor))

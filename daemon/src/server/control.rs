@@ -23,6 +23,7 @@ use fs_core::types::attr::Capabilities;
 use fuse::{FuseNodeId, InFlightRequests, RequestSummary};
 use fuse_mount::bounded::{self, UnmountInterrupt};
 use fuse_mount::takeover::{SyncCheck, Tracker};
+use futures_util::FutureExt;
 use futures_util::future::{Either, OptionFuture, join, select};
 use mounts::restart::Takeover;
 use node::admin::capacity;
@@ -118,11 +119,7 @@ impl ControlServer {
             let mut line = Vec::new();
             let mut limited = (&mut reader).take(LINE_MAX_BYTES);
             let read = limited.read_until(b'\n', &mut line);
-            if is_root {
-                read.await?;
-            } else {
-                timeout(CLIENT_TIMEOUT, read).await??;
-            }
+            limit_for_user(is_root, read).await?;
             if line.is_empty() {
                 return Ok(());
             }
@@ -138,19 +135,11 @@ impl ControlServer {
                 Either::Left((result, _)) => result,
                 Either::Right(((), response)) => response.await,
             };
-            let outcome = match result {
-                Ok(value) => Outcome::Result(value),
-                Err(error) => Outcome::Error(error),
-            };
+            let outcome = result.map_or_else(Outcome::Error, Outcome::Result);
             let mut response = serde_json::to_vec(&Response { version: VERSION, outcome })?;
             response.push(b'\n');
             // A client that does not read would occupy one of the limited connections indefinitely.
-            let write_reply = writer.write_all(&response);
-            let written = if is_root {
-                write_reply.await
-            } else {
-                timeout(CLIENT_TIMEOUT, write_reply).await.map_err(io::Error::from).flatten()
-            };
+            let written = limit_for_user(is_root, writer.write_all(&response)).await;
             if written.is_err() && client.has_frozen.load(Ordering::Relaxed) {
                 // The client has not learnt that its freeze succeeded, so it would never thaw the volume.
                 self.fs.thaw();
@@ -163,7 +152,7 @@ impl ControlServer {
     }
 
     async fn dispatch(&self, line: &[u8], is_root: bool, client: &ControlClient) -> Result<Value, ErrorReply> {
-        let not_understood = |error| error_reply(Errno::INVAL, format!("{NOT_UNDERSTOOD}: {error}"));
+        let not_understood = |error| ErrorReply::new(Errno::INVAL, format!("{NOT_UNDERSTOOD}: {error}"));
         let Request { version, command } = serde_json::from_slice(line).map_err(not_understood)?;
         check_request(version, is_root || !command.needs_root())?;
         if let Some((cluster, limit)) = self.cluster.as_ref().zip(wait_for_names(&command)) {
@@ -206,9 +195,9 @@ impl ControlServer {
             Command::Roster => reply(self.roster()?.report().await),
             Command::Forget { node } => reply(self.roster()?.forget(&node).await?),
             Command::Readiness => {
-                let none = || error_reply(Errno::OPNOTSUPP, "this node runs no services".to_owned());
+                let none = || ErrorReply::new(Errno::OPNOTSUPP, "this node runs no services");
                 let manager = self.services.manager().ok_or_else(none)?;
-                let unread = || error_reply(Errno::AGAIN, "this node has not read the service definitions".to_owned());
+                let unread = || ErrorReply::new(Errno::AGAIN, "this node has not read the service definitions");
                 reply(self.cluster()?.service_readiness(manager).ok_or_else(unread)?)
             }
             Command::Scrub { request } => reply(self.scrubber.handle(request, is_root).await?),
@@ -219,13 +208,10 @@ impl ControlServer {
                 reply(self.lock_lister.all(self.cluster()?, inode, blocked, mount_point).await)
             }
             Command::Quotas => {
-                let late = || error_reply(Errno::TIMEDOUT, "the volume is blocked; see 'lunfs status'".to_owned());
+                let late = || ErrorReply::new(Errno::TIMEDOUT, "the volume is blocked; see 'lunfs status'");
                 reply(self.until_unmounting(quota_usage::fullest(&self.fs)).await?.ok_or_else(late)?)
             }
-            Command::RecordCommand { user, line } => {
-                self.record_command(&user, &line).await;
-                Ok(Value::Null)
-            }
+            Command::RecordCommand { user, line } => self.record_command(&user, &line).map(reply).await,
             Command::Takeover => reply(&self.takeover),
             Command::LockDirectory { inode, holder, is_single_node } => {
                 reply(self.directory_locks()?.lock(FuseNodeId(inode), (holder, is_single_node), is_awaited).await?)
@@ -249,8 +235,7 @@ impl ControlServer {
                 self.runner_file.as_deref().into_iter().for_each(program::clear_failure);
                 std::fs::remove_file(&self.stopped_units).ok();
                 let late = "the disk does not respond, or this node has no lease; see 'lunfs status'";
-                let mut outcome =
-                    self.faults.clear().await.ok_or_else(|| error_reply(Errno::TIMEDOUT, late.to_owned()))?;
+                let mut outcome = self.faults.clear().await.ok_or_else(|| ErrorReply::new(Errno::TIMEDOUT, late))?;
                 outcome.cleared.fit(FAULTS_BYTES_MAX);
                 outcome.remaining.fit(FAULTS_BYTES_MAX);
                 reply(outcome)
@@ -258,9 +243,9 @@ impl ControlServer {
             Command::Restart { program, ledger_versions } => {
                 let cannot =
                     "only a shared mount without 'foreground' can be restarted; unmount the volume and mount it again";
-                let restart = self.restart.as_ref().ok_or_else(|| error_reply(Errno::OPNOTSUPP, cannot.to_owned()))?;
+                let restart = self.restart.as_ref().ok_or_else(|| ErrorReply::new(Errno::OPNOTSUPP, cannot))?;
                 let stopped = restart.run(program, &ledger_versions).await;
-                stopped.map(|()| Value::Null).map_err(|message| error_reply(Errno::BUSY, message))
+                stopped.map(|()| Value::Null).map_err(|message| ErrorReply::new(Errno::BUSY, message))
             }
             Command::Failure => {
                 let has_ended = self.cluster.as_ref().is_some_and(ClusterHandle::has_ended);
@@ -299,7 +284,7 @@ impl ControlServer {
             {
                 let lost = "a daemon has failed, and changes that it had not committed are lost; check the files that \
                             'lunfs status' lists, and then run 'lunfs clear'";
-                return Err(error_reply(Errno::IO, lost.to_owned()));
+                return Err(ErrorReply::new(Errno::IO, lost));
             }
         }
         Ok(Value::Null)
@@ -308,7 +293,7 @@ impl ControlServer {
     /// A daemon that has passed its connection on cannot judge a sync, so the client must ask the next one.
     fn unless_replaced(&self, error: ErrorReply) -> ErrorReply {
         if self.tracker.as_ref().is_some_and(|tracker| tracker.is_closed()) {
-            return error_reply(Errno::AGAIN, "the daemon is being replaced; try again".to_owned());
+            return ErrorReply::new(Errno::AGAIN, "the daemon is being replaced; try again");
         }
         error
     }
@@ -342,7 +327,7 @@ impl ControlServer {
         work: impl Future<Output = Result<T, FsError>> + Send,
     ) -> Result<T, ErrorReply> {
         let result = interruptible(Box::new(UnmountInterrupt(Arc::clone(&self.fs))), work).await;
-        result.map_err(|error| ErrorReply { errno: error.errno(), message: one_line(&error) })
+        result.map_err(fs_error_reply)
     }
 
     /// The FUSE requests that have been waiting for at least `LISTED_WAIT_MIN`.
@@ -358,12 +343,12 @@ impl ControlServer {
 
     fn cluster(&self) -> Result<&ClusterHandle, ErrorReply> {
         let none = "this mount is not a cluster member: the volume has no cluster area (see 'lunfs adopt'), or the mount does not write to the device";
-        self.cluster.as_ref().ok_or_else(|| error_reply(Errno::OPNOTSUPP, none.to_owned()))
+        self.cluster.as_ref().ok_or_else(|| ErrorReply::new(Errno::OPNOTSUPP, none))
     }
 
     fn directory_locks(&self) -> Result<&DirectoryLocks, ErrorReply> {
         let none = "only a shared mount with the native transport can lock a directory";
-        self.directory_locks.as_ref().ok_or_else(|| error_reply(Errno::OPNOTSUPP, none.to_owned()))
+        self.directory_locks.as_ref().ok_or_else(|| ErrorReply::new(Errno::OPNOTSUPP, none))
     }
 
     async fn affected(&self, directories: Vec<u64>) -> Result<Option<Affected>, ErrorReply> {
@@ -377,9 +362,7 @@ impl ControlServer {
 
     fn roster(&self) -> Result<&Arc<roster::RosterKeeper>, ErrorReply> {
         self.cluster()?;
-        self.roster
-            .as_ref()
-            .ok_or_else(|| error_reply(Errno::OPNOTSUPP, "this mount keeps no list of nodes".to_owned()))
+        self.roster.as_ref().ok_or_else(|| ErrorReply::new(Errno::OPNOTSUPP, "this mount keeps no list of nodes"))
     }
 
     async fn thaw(&self) -> Result<(), ErrorReply> {
@@ -391,7 +374,7 @@ impl ControlServer {
                     "the volume is not frozen. A freeze ends when the freezing node fails or unmounts, so a snapshot taken since may be inconsistent".to_owned()
                 }
             };
-            return Err(error_reply(Errno::INVAL, message));
+            return Err(ErrorReply::new(Errno::INVAL, message));
         }
         if let Some(cluster) = &self.cluster {
             cluster.log_own("volume_thawed", "thawed the volume");
@@ -480,18 +463,23 @@ fn check_request(version: u32, is_permitted: bool) -> Result<(), ErrorReply> {
     if version != VERSION {
         let message =
             format!("control protocol version {version} is not supported; this daemon uses version {VERSION}");
-        return Err(error_reply(Errno::PROTONOSUPPORT, message));
+        return Err(ErrorReply::new(Errno::PROTONOSUPPORT, message));
     }
     if !is_permitted {
-        return Err(error_reply(Errno::PERM, "only root can run this command; use sudo".to_owned()));
+        return Err(ErrorReply::new(Errno::PERM, "only root can run this command; use sudo"));
     }
     Ok(())
 }
 
-fn reply(answer: impl Serialize) -> Result<Value, ErrorReply> {
-    serde_json::to_value(answer).map_err(|error| error_reply(Errno::IO, error.to_string()))
+/// Applies [`CLIENT_TIMEOUT`] to a transfer of an unprivileged client.
+async fn limit_for_user<T>(is_root: bool, transfer: impl Future<Output = io::Result<T>>) -> io::Result<T> {
+    if is_root { transfer.await } else { timeout(CLIENT_TIMEOUT, transfer).await? }
 }
 
-fn error_reply(errno: Errno, message: String) -> ErrorReply {
-    ErrorReply { errno: errno.raw_os_error(), message }
+fn reply(answer: impl Serialize) -> Result<Value, ErrorReply> {
+    serde_json::to_value(answer).map_err(|error| ErrorReply::new(Errno::IO, error.to_string()))
+}
+
+pub(super) fn fs_error_reply(error: FsError) -> ErrorReply {
+    ErrorReply { errno: error.errno(), message: one_line(&error) }
 }

@@ -18,10 +18,9 @@ const CLIENTS_MAX: usize = 256;
 /// The pause after accept(2) has failed. An immediate retry would meet the same lack of resources.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// The listening socket. Dropping it removes the socket file.
+/// The file of the listening socket. Dropping it removes the file.
 #[derive(Debug)]
 pub(crate) struct ControlSocket {
-    listener: Option<UnixListener>,
     path: PathBuf,
 }
 
@@ -45,46 +44,42 @@ impl ControlSocket {
     ///
     /// # Errors
     /// The socket cannot be bound, or its permissions cannot be set.
-    pub(crate) fn bind(path: &Path) -> io::Result<Self> {
+    pub(crate) fn bind(path: &Path) -> io::Result<(Self, UnixListener)> {
         // The socket is named after this daemon's mount, so an existing file is left over from an earlier daemon.
         std::fs::remove_file(path).ok();
-        let listener = Some(UnixListener::bind(path)?);
-        let socket = Self { listener, path: path.to_owned() };
+        let listener = UnixListener::bind(path)?;
+        let socket = Self { path: path.to_owned() };
         // Any user may connect. Permissions are checked for each request.
         std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o666))?;
-        Ok(socket)
+        Ok((socket, listener))
     }
+}
 
-    /// Accepts and serves connections for as long as the future is polled.
-    pub(crate) fn serve(&mut self, server: ControlServer) -> impl Future<Output = ()> + Send + 'static {
-        let listener = self.listener.take();
-        async move {
-            let Some(listener) = listener else { return };
-            let server = Arc::new(server);
-            let mut clients = Clients::default();
-            loop {
-                let stream = match listener.accept().await {
-                    Ok((stream, _)) => stream,
-                    Err(error) => {
-                        // For example EMFILE. The daemon must keep listening, or a frozen volume could never be thawed.
-                        tracing::warn!(%error, "cannot accept a control connection; retrying");
-                        tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
-                        continue;
-                    }
-                };
-                let Ok(user) = stream.peer_cred().map(|peer| peer.uid()) else { continue };
-                let is_root = user == 0;
-                // A client that is not admitted sees its connection closed.
-                let Some(token) = (if is_root { Some(Arc::default()) } else { clients.admit(user) }) else { continue };
-                let server = Arc::clone(&server);
-                tokio::spawn(async move {
-                    if let Err(error) = server.serve_connection(stream, is_root).await {
-                        tracing::debug!(%error, "control client disconnected");
-                    }
-                    drop(token);
-                });
+/// Accepts and serves connections for as long as the future is polled.
+pub(super) async fn serve(listener: UnixListener, server: ControlServer) {
+    let server = Arc::new(server);
+    let mut clients = Clients::default();
+    loop {
+        let stream = match listener.accept().await {
+            Ok((stream, _)) => stream,
+            Err(error) => {
+                // For example EMFILE. The daemon must keep listening, or a frozen volume could never be thawed.
+                tracing::warn!(%error, "cannot accept a control connection; retrying");
+                tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
+                continue;
             }
-        }
+        };
+        let Ok(user) = stream.peer_cred().map(|peer| peer.uid()) else { continue };
+        let is_root = user == 0;
+        // A client that is not admitted sees its connection closed.
+        let Some(token) = (if is_root { Some(Arc::default()) } else { clients.admit(user) }) else { continue };
+        let server = Arc::clone(&server);
+        tokio::spawn(async move {
+            if let Err(error) = server.serve_connection(stream, is_root).await {
+                tracing::debug!(%error, "control client disconnected");
+            }
+            drop(token);
+        });
     }
 }
 

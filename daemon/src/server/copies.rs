@@ -8,13 +8,15 @@ use std::time::Duration;
 
 use control::ErrorReply;
 use control::copy::{BUSY_KEPT, Report, State};
-use fs_core::error::{FsError, one_line};
+use fs_core::error::FsError;
 use fs_core::fs::Fs;
-use fs_core::fs::tree_copy::{Outcome, TreeCopy};
+use fs_core::fs::tree_copy::{Outcome, Progress, TreeCopy};
 use fs_core::types::addr::InodeNo;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
+
+use super::control::fs_error_reply;
 
 /// The most copies that wait for their next step.
 const WAITING_MAX: usize = 64;
@@ -37,7 +39,8 @@ impl TreeCopies {
 
     /// Runs the next step of the copy in `scratch`, or its first one.
     pub(super) async fn step(&self, source: u64, scratch: u64, is_point_in_time: bool) -> Result<Report, ErrorReply> {
-        let (source, scratch) = InodeNo::new(source).zip(InodeNo::new(scratch)).ok_or(error_reply(FsError::Stale))?;
+        let (source, scratch) =
+            InodeNo::new(source).zip(InodeNo::new(scratch)).ok_or(fs_error_reply(FsError::Stale))?;
         let waiting = self.waiting.lock().remove(&scratch).map(|(copy, _)| copy);
         let mut copy = match waiting {
             Some(copy) => copy,
@@ -46,24 +49,18 @@ impl TreeCopies {
                     format!("this node has {WAITING_MAX} unfinished copies; a retry succeeds once one has ended");
                 return Err(ErrorReply { errno: libc::EAGAIN, message });
             }
-            None => {
-                TreeCopy::begin(Arc::clone(&self.fs), source, scratch, is_point_in_time).await.map_err(error_reply)?
-            }
+            None => TreeCopy::begin(Arc::clone(&self.fs), source, scratch, is_point_in_time)
+                .await
+                .map_err(fs_error_reply)?,
         };
         let state = copy.step().await.map(state_of);
-        let progress = copy.progress();
+        let Progress { inodes, used_bytes, read_bytes, .. } = copy.progress();
         match state {
             Ok(State::Unfinished) => self.keep(scratch, copy, UNFINISHED_KEPT),
             Ok(State::Busy { .. }) => self.keep(scratch, copy, BUSY_KEPT + UNFINISHED_KEPT),
             _ => copy.end().await,
         }
-        let report = Report {
-            state: state.map_err(error_reply)?,
-            inodes: progress.inodes,
-            used_bytes: progress.used_bytes,
-            read_bytes: progress.read_bytes,
-        };
-        Ok(report)
+        Ok(Report { state: state.map_err(fs_error_reply)?, inodes, used_bytes, read_bytes })
     }
 
     fn keep(&self, scratch: InodeNo, copy: TreeCopy, time: Duration) {
@@ -88,8 +85,4 @@ fn state_of(outcome: Outcome) -> State {
         Outcome::Busy { path, was_paused } => State::Busy { path: path.escape_ascii().to_string(), was_paused },
         _ => State::Unfinished,
     }
-}
-
-fn error_reply(error: FsError) -> ErrorReply {
-    ErrorReply { errno: error.errno(), message: one_line(&error) }
 }

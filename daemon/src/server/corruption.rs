@@ -45,9 +45,7 @@ impl CorruptionFlag {
     pub(super) async fn warn_if_set(&self) {
         if self.is_set().await {
             tracing::warn!("a node has detected corruption on this volume; unmount it on all nodes and run fsck.lunfs");
-            if let Some(cluster) = &self.cluster {
-                cluster.log_event("mounted the volume with unrepaired corruption");
-            }
+            self.log_event("mounted the volume with unrepaired corruption");
         }
     }
 
@@ -70,20 +68,28 @@ impl CorruptionFlag {
     pub(super) async fn record(&self, cause: Option<&FsError>) {
         let (Some(_), Some(cause @ FsError::Corrupt { addr, kind })) = (&self.device, cause) else { return };
         let write = async || {
-            if let Some(cluster) = &self.cluster {
-                cluster.log_event(&format!("detected corruption: {cause}"));
-            }
-            let (node, _) = self.cluster.as_ref().map(ClusterHandle::identity).unwrap_or_default();
+            self.log_event(&format!("detected corruption: {cause}"));
             let inode = Name { kind: Kind::Inode, number: addr.0 };
             let path = self.fs.get().and_then(|fs| fs.upgrade()?.path_of_lock(inode));
             let path = path.map(|path| shortened(&String::from_utf8_lossy(&path)));
-            let finding = Corruption { node, time_s: now_s(), block: addr.0, problem: kind.to_string(), path };
-            let is_written = self.write(vec![finding]).await;
+            let is_written = self.write(vec![self.finding(addr.0, kind.to_string(), path)]).await;
             OptionFuture::from(self.cluster.as_ref().map(ClusterHandle::flush_events)).await;
             if is_written { Ok(()) } else { Err(()) }
         };
         // `write` has logged a failure.
         self.written.get_or_try_init(write).await.ok();
+    }
+
+    pub(super) fn log_event(&self, predicate: &str) {
+        if let Some(cluster) = &self.cluster {
+            cluster.log_event(predicate);
+        }
+    }
+
+    /// The record of corruption that this node has just found.
+    pub(super) fn finding(&self, block: u64, problem: String, path: Option<String>) -> Corruption {
+        let (node, _) = self.cluster.as_ref().map(ClusterHandle::identity).unwrap_or_default();
+        Corruption { node, time_s: now_s(), block, problem, path }
     }
 
     /// Sets the flag and records the corrupt blocks, unless this mount must not write. Returns false if the write has

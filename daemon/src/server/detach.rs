@@ -97,7 +97,8 @@ fn parse_report(text: &str) -> Option<(u8, String)> {
 }
 
 /// The daemon's end of the pipe on which it reports the outcome of the mount.
-#[derive(Debug)]
+/// The default, for a daemon in the foreground, reports to no process.
+#[derive(Debug, Default)]
 pub(crate) struct Reporter {
     pipe: Option<File>,
     /// The only strong reference. The report drops it, and with it the note.
@@ -105,12 +106,6 @@ pub(crate) struct Reporter {
 }
 
 impl Reporter {
-    /// A reporter without a pipe, for a daemon that runs in the foreground.
-    #[must_use]
-    pub(crate) fn foreground() -> Self {
-        Self { pipe: None, waiting: None }
-    }
-
     /// Turns this process into a daemon whose standard output leads to the command that started it. Must be called
     /// before the process opens any descriptor.
     ///

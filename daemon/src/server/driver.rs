@@ -91,13 +91,7 @@ pub(super) fn run(request: &MountRequest, role: DaemonRole<'_>, reporter: &mut R
         DaemonDriver { plan, lifecycle, volume, events, mount: None, result: Ok(()), ending: Ending::Unmounted };
     let served =
         attached.and_then(|attached| driver.serve(&runtime, attached, claim.exclusive_open(), &mut signals, reporter));
-    let destroy_reply = match served {
-        Ok(destroy_reply) => Some(destroy_reply),
-        Err(error) => {
-            driver.result = Err(error);
-            None
-        }
-    };
+    let destroy_reply = served.map_err(|error| driver.result = Err(error)).ok();
     // The kernel may release the device before the daemon's last write, so the claim must exclude other programs again.
     claim.keep_exclusive();
     runtime.block_on(driver.handle(DaemonEvent::SessionEnded { is_transferred: driver.is_transferred() }));

@@ -9,7 +9,6 @@ use std::time::{Duration, Instant};
 
 use cluster::area::release::LunfsVersion;
 use cluster::area::roster::AbsentNode;
-use control::faults::Corruption;
 use fs_core::error::{FsError, one_line};
 use fs_core::format::superblock;
 use fs_core::fs::Fs;
@@ -128,12 +127,8 @@ impl SuperblockWatch {
             return;
         }
         tracing::error!("{ERASED}; unmount the volume on all nodes and run fsck.lunfs");
-        let (node, _) = self.cluster.as_ref().map(ClusterHandle::identity).unwrap_or_default();
-        if let Some(cluster) = &self.cluster {
-            cluster.log_event(&format!("detected corruption: {ERASED}"));
-        }
+        self.corruption.log_event(&format!("detected corruption: {ERASED}"));
         let block = superblock::OFFSET_BYTES / u64::from(self.fs.block_size_bytes());
-        let finding = Corruption { node, time_s: now_s(), block, problem: ERASED.to_owned(), path: None };
-        self.corruption.write(vec![finding]).await;
+        self.corruption.write(vec![self.corruption.finding(block, ERASED.to_owned(), None)]).await;
     }
 }

@@ -114,13 +114,8 @@ impl Lifecycle {
                     if is_restart { (Ending::Restart, WriteRestartNote) } else { (ending, ReleaseLocks) };
                 let lock_action = (is_clean && (is_restart || self.is_transferred)).then_some(lock_action);
                 let record = RecordOutcome { has_unmounted: is_clean && !self.is_transferred };
-                (
-                    Done,
-                    lock_action
-                        .into_iter()
-                        .chain([record, DismissGuardian(ending), Leave { is_clean }, Exit(ending)])
-                        .collect(),
-                )
+                let last = [record, DismissGuardian(ending), Leave { is_clean }, Exit(ending)];
+                (Done, lock_action.into_iter().chain(last).collect())
             }
             _ => (self.phase, vec![]),
         };

@@ -102,7 +102,7 @@ pub struct MountRequest {
 pub fn start(request: &MountRequest, daemon_arguments: &[OsString]) -> Result<(), DaemonError> {
     let paths = MountPaths::resolve(request, DaemonRole::First)?;
     let checkpoint = vhdx::checkpoint_warning(&paths.device, request.options.fs.read_only);
-    for warning in checkpoint.map(|it| it.to_string()).into_iter().chain(request.options.warning()) {
+    for warning in checkpoint.into_iter().chain(request.options.warning()) {
         eprintln!("mount.lunfs: warning: {warning}");
     }
     if request.fake {
@@ -125,7 +125,7 @@ pub fn start(request: &MountRequest, daemon_arguments: &[OsString]) -> Result<()
 /// The mount has failed, or the unmount was not clean.
 pub fn run_in_foreground(request: &MountRequest) -> Result<(), DaemonError> {
     support::log::start(true);
-    driver::run(request, DaemonRole::First, &mut Reporter::foreground())
+    driver::run(request, DaemonRole::First, &mut Reporter::default())
 }
 
 /// Detaches a process that accompanies a mount from the caller of mount(8). Call it before opening any descriptor.

@@ -51,8 +51,6 @@ pub(super) struct MountPlan<'a> {
     pub(super) defers_joining: bool,
     /// The lease and `dead_after` that this mount sets for the whole cluster.
     pub(super) times: Option<(Lease, DeadAfter)>,
-    pub(super) continues_on_loss: bool,
-    pub(super) runs_services: bool,
 }
 
 impl<'a> MountPlan<'a> {
@@ -60,7 +58,7 @@ impl<'a> MountPlan<'a> {
         let paths = MountPaths::resolve(request, role)?;
         let requested = &request.options;
         let checkpoint = vhdx::checkpoint_warning(&paths.device, requested.fs.read_only);
-        for warning in checkpoint.map(|it| it.to_string()).into_iter().chain(requested.warning()) {
+        for warning in checkpoint.into_iter().chain(requested.warning()) {
             tracing::warn!("{warning}");
         }
         for option in &requested.ignored {
@@ -83,8 +81,6 @@ impl<'a> MountPlan<'a> {
             },
             defers_joining,
             times: options.identity.lease.zip(options.dead_after),
-            continues_on_loss: options.continues_on_loss,
-            runs_services: options.runs_services && !options.single,
             options,
         })
     }

@@ -5,6 +5,8 @@
 use std::ffi::{CStr, OsString};
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
+use std::os::unix::process::CommandExt;
+use std::process::{Command, Stdio};
 
 use fuse::Notifier;
 use fuse_mount::coherence::execute_probe;
@@ -53,6 +55,14 @@ pub fn run_as_proxy(arguments: &[OsString]) -> u8 {
         }
     };
     worker::serve(execute, watched, abort).map_or(status::SYSTEM, |()| status::OK)
+}
+
+/// The command for a helper process in a process group of its own, which communicates only through `socket`.
+pub(super) fn helper_command(socket: impl Into<OwnedFd>) -> Command {
+    let mut command = Command::new("/proc/self/exe");
+    command.arg0("lunfs").current_dir("/").process_group(0);
+    command.stdin(socket.into()).stdout(Stdio::null()).stderr(Stdio::null());
+    command
 }
 
 /// Prepares a process that a daemon has started, and on which its mount depends.

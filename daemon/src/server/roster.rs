@@ -160,25 +160,20 @@ impl RosterKeeper {
     }
 
     pub(super) async fn forget(self: &Arc<Self>, name: &str) -> Result<(), ErrorReply> {
-        let error_reply = |errno: Errno, message: String| ErrorReply { errno: errno.raw_os_error(), message };
-        let timed_out = || {
-            let message = "the disk does not respond, or this node has no lease; see 'lunfs status'";
-            error_reply(Errno::TIMEDOUT, message.to_owned())
-        };
+        let late = "the disk does not respond, or this node has no lease; see 'lunfs status'";
+        let timed_out = || ErrorReply::new(Errno::TIMEDOUT, late);
         self.synchronize(FORGET_MAX, false).await.ok_or_else(timed_out)?;
         let (epoch, present, _) = self.cluster.present();
         if let Some(node) = present.iter().find(|node| node.name == name) {
             let state = if epoch.has(node.node) { "has the volume mounted" } else { "is not recovered yet" };
-            return Err(error_reply(Errno::BUSY, format!("cannot forget node {name}: it {state}; see 'lunfs status'")));
+            let message = format!("cannot forget node {name}: it {state}; see 'lunfs status'");
+            return Err(ErrorReply::new(Errno::BUSY, message));
         }
         if !self.known.lock().forget(name, epoch.number) {
-            return Err(error_reply(Errno::NOENT, format!("{name}: no such offline node; see 'lunfs status'")));
+            return Err(ErrorReply::new(Errno::NOENT, format!("{name}: no such offline node; see 'lunfs status'")));
         }
-        self.cluster.log_notice(Notice::new(
-            "node_forgotten",
-            name,
-            &format!("node {name} was forgotten (lunfs forget)"),
-        ));
+        let text = format!("node {name} was forgotten (lunfs forget)");
+        self.cluster.log_notice(Notice::new("node_forgotten", name, &text));
         let stored = self.synchronize(FORGET_MAX, true).await;
         self.changed.notify_one();
         stored.map(drop).ok_or_else(timed_out)

@@ -14,7 +14,7 @@ use fs_core::fs::Fs;
 use fs_core::glock::interrupt::{Interrupt, interruptible};
 use fs_core::types::env::Env;
 use futures_util::future::{BoxFuture, FutureExt, join};
-use mounts::faults::{now_s, shortened};
+use mounts::faults::shortened;
 use node::linux::clock::Clock;
 use node::runtime::ClusterHandle;
 use parking_lot::Mutex;
@@ -23,6 +23,7 @@ use tokio::runtime::Runtime;
 use tokio::sync::{oneshot, watch};
 use tokio::time::timeout;
 
+use super::control::fs_error_reply;
 use super::corruption::CorruptionFlag;
 use super::faults::FaultPublisher;
 use super::roster::RosterKeeper;
@@ -100,20 +101,18 @@ impl ScrubRunner {
             Request::Status { first } => (latest, first),
             Request::Cancel => {
                 let run = latest.filter(|run| run.is_running());
-                let run = run.ok_or_else(|| error_reply(Errno::SRCH, "no scrub is running on this node"))?;
+                let run = run.ok_or_else(|| ErrorReply::new(Errno::SRCH, "no scrub is running on this node"))?;
                 run.cancel("by the operator").await;
                 if run.is_running() {
                     let late = "the scrub is waiting for a peer or the disk, and ends after that; see 'lunfs status'";
-                    return Err(error_reply(Errno::TIMEDOUT, late));
+                    return Err(ErrorReply::new(Errno::TIMEDOUT, late));
                 }
                 (Some(run), 0)
             }
         };
         let mut report = run.map(|run| self.report(&run, first));
-        if !is_root && let Some(report) = &mut report {
-            for finding in &mut report.findings {
-                finding.path = None;
-            }
+        for finding in report.iter_mut().filter(|_| !is_root).flat_map(|report| &mut report.findings) {
+            finding.path = None;
         }
         Ok(report)
     }
@@ -149,12 +148,12 @@ impl ScrubRunner {
     fn start(self: &Arc<Self>, data: bool, rate_bytes_per_s: u64) -> Result<Arc<ScrubRun>, ErrorReply> {
         let mut slot = self.slot.lock();
         if slot.is_closed {
-            return Err(error_reply(Errno::BUSY, "the volume is being unmounted, or its daemon restarted"));
+            return Err(ErrorReply::new(Errno::BUSY, "the volume is being unmounted, or its daemon restarted"));
         }
         if slot.latest.as_ref().is_some_and(|run| run.is_running()) {
-            return Err(error_reply(Errno::BUSY, "a scrub is already running; use --status, --wait or --cancel"));
+            return Err(ErrorReply::new(Errno::BUSY, "a scrub is already running; use --status, --wait or --cancel"));
         }
-        self.fs.can_scrub().map_err(|error| ErrorReply { errno: error.errno(), message: one_line(&error) })?;
+        self.fs.can_scrub().map_err(fs_error_reply)?;
         let report = Report {
             data,
             rate_bytes_per_s,
@@ -208,11 +207,8 @@ impl ScrubRunner {
             }
             // The filesystem has already recorded the unreadable blocks; only their paths may be missing.
             self.faults.add_paths(&findings.iter().filter_map(|it| it.inode.zip(it.path.as_deref())).collect());
-            let (node, _) = self.cluster.as_ref().map(ClusterHandle::identity).unwrap_or_default();
-            let corrupt =
-                Vec::from_iter(findings.iter().cloned().filter_map(|Finding { block, path, corruption, .. }| {
-                    Some(Corruption { node: node.clone(), time_s: now_s(), block, problem: corruption?, path })
-                }));
+            let as_corruption = |it: Finding| Some(self.corruption.finding(it.block, it.corruption?, it.path));
+            let corrupt = Vec::from_iter(findings.iter().cloned().filter_map(as_corruption));
             if let Some(Corruption { block, problem, .. }) = corrupt.first().filter(|_| !is_announced) {
                 tracing::error!(
                     block,
@@ -267,20 +263,14 @@ impl ScrubRunner {
 }
 
 fn convert(found: &scrub::ScrubFinding) -> Finding {
-    let mut finding = Finding {
+    Finding {
         block: found.block.0,
         inode: found.inode.map(|inode| inode.get()),
         path: found.path.as_ref().map(|path| shortened(&String::from_utf8_lossy(path))),
-        ..Finding::default()
-    };
-    finding.corruption.clone_from(&found.corruption);
-    finding
+        corruption: found.corruption.clone(),
+    }
 }
 
 fn as_ms(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
-}
-
-fn error_reply(errno: Errno, message: &str) -> ErrorReply {
-    ErrorReply { errno: errno.raw_os_error(), message: message.to_owned() }
 }

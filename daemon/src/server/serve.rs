@@ -80,7 +80,7 @@ impl ActiveMount {
         }
         if let Some((tracker, locks)) = tracker.as_ref().zip(volume.frontend.locks()) {
             if let Some(node) = &volume.cluster_node {
-                tracker.admits_holders.store(plan.continues_on_loss, std::sync::atomic::Ordering::Relaxed);
+                tracker.admits_holders.store(plan.options.continues_on_loss, std::sync::atomic::Ordering::Relaxed);
                 watch_peers(node, &volume.frontend, tracker, fs);
             }
             runtime.block_on(start_tracking(&volume.fs, tracker, &locks, inheritance));
@@ -138,16 +138,22 @@ impl ActiveMount {
                 super::peer_losses::follow(cluster, tracker, recorded);
             }
         }
-        let record = Record::of_this(&plan.paths.device, &plan.paths.target, plan.paths.is_shareable, volume.fs.uuid());
+        let record = Record {
+            pid: std::process::id(),
+            device: plan.paths.device.clone(),
+            mounted_on: plan.paths.target.clone(),
+            shared: plan.paths.is_shareable,
+            volume: Some(volume.fs.uuid()),
+            state: State::Serving,
+        };
         let registration = safeguards.require(Safeguard::Record, Registration::new(fs, &record));
-        let mut socket = registration
-            .as_ref()
-            .and_then(|it| safeguards.require(Safeguard::Socket, ControlSocket::bind(&it.socket())));
+        let bound = registration.as_ref().map(|it| ControlSocket::bind(&it.socket()));
+        let (socket, listener) = bound.and_then(|bound| safeguards.require(Safeguard::Socket, bound)).unzip();
         let refusal = safeguards.refusal;
         if let Some(cluster_node) = volume.cluster_node.as_ref().filter(|_| refusal.is_none()) {
             services.start(cluster_node, &volume.fs, fs, plan);
         }
-        if let Some(socket) = &mut socket {
+        if let Some(listener) = listener {
             let server = ControlServer {
                 fs: Arc::clone(&volume.fs),
                 cache: Arc::clone(&volume.frontend.cache),
@@ -173,7 +179,7 @@ impl ActiveMount {
                 runner_file: events.map(|events| events.runner_file.clone()),
                 guardian: guardian.as_ref().map(Arc::downgrade).unwrap_or_default(),
             };
-            runtime.spawn(socket.serve(server));
+            runtime.spawn(super::control_socket::serve(listener, server));
         } else if refusal.is_none() {
             super::superblock::on_missing_socket(&volume.fs, plan);
         }

@@ -21,11 +21,6 @@ use service::manager::{Manager, Settings};
 use support::proc;
 use tokio::time::timeout;
 
-/// The hidden subcommand of `lunfs service` that calls [`run_as_supervisor`].
-pub const SUPERVISE: &str = "supervise";
-/// The hidden subcommand that calls [`service::supervisor::launch`].
-pub const LAUNCH: &str = "launch";
-
 /// The minimum timeout of a drain. It covers a service that has been removed and is still stopping.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(40);
 /// A node that is still mounted this long after a drain accepts services again, because the umount helper must have
@@ -42,10 +37,6 @@ pub fn run_as_supervisor() -> io::Result<()> {
     support::log::start(!is_null);
     super::memory::protect_child();
     service::supervisor::run()
-}
-
-fn error_reply(errno: Errno) -> impl Fn(String) -> ErrorReply {
-    move |message| ErrorReply { errno: errno.raw_os_error(), message }
 }
 
 struct StartedServices {
@@ -68,16 +59,11 @@ impl MountServices {
     /// the volume is attached to its mount point.
     pub(super) fn start(&self, cluster_node: &ClusterNode, volume: &Arc<Fs>, fs: FsId, plan: &super::plan::MountPlan) {
         let mount = &plan.paths.target;
-        let locked = plan.runs_services.then(supervisors::lock).and_then(|locked| {
-            locked
-                .inspect_err(|error| tracing::error!(%error, "cannot write to /run/lunfs; this node runs no services"))
-                .ok()
-        });
-        let (exit_lock, path) = locked.unzip();
+        let runs_services = plan.options.runs_services && !plan.options.single;
+        let log = |error: &io::Error| tracing::error!(%error, "cannot write to /run/lunfs; this node runs no services");
+        let (exit_lock, path) = runs_services.then(supervisors::lock).and_then(|it| it.inspect_err(log).ok()).unzip();
         let settings = exit_lock.map(|exit_lock| Settings {
             mount: mount.to_owned(),
-            supervisor: ["service", SUPERVISE].map(String::from).into(),
-            launcher: ["service", LAUNCH, "--"].map(String::from).into(),
             exit_lock,
             logs_to_stderr: plan.options.foreground,
         });
@@ -114,13 +100,13 @@ impl MountServices {
     fn started(&self) -> Result<&StartedServices, ErrorReply> {
         let message = "this mount is not a cluster member, so it shows no services; use a mount that is not \
                        'single,ro'. If the volume has no cluster area, see 'lunfs adopt'";
-        self.started.get().ok_or_else(|| error_reply(Errno::OPNOTSUPP)(message.to_owned()))
+        self.started.get().ok_or_else(|| ErrorReply::new(Errno::OPNOTSUPP, message))
     }
 
     pub(super) async fn overview(&self, is_root: bool) -> Result<Overview, ErrorReply> {
         let mut overview = self.started()?.admin.overview().await.map_err(|error| {
             let errno = if matches!(error, LoadError::Invalid(_)) { Errno::BADMSG } else { Errno::IO };
-            error_reply(errno)(error.to_string())
+            ErrorReply::new(errno, error.to_string())
         })?;
         // Commands, their variables and their output may contain secrets.
         for Item { report, options, .. } in overview.services.iter_mut().filter(|_| !is_root) {
@@ -148,9 +134,7 @@ impl MountServices {
                 let is_drained = self.drain().await;
                 tokio::spawn(Arc::clone(self).resume_if_abandoned());
                 if !is_drained {
-                    return Err(error_reply(Errno::BUSY)(
-                        "a service has not stopped; see 'lunfs service list'".to_owned(),
-                    ));
+                    return Err(ErrorReply::new(Errno::BUSY, "a service has not stopped; see 'lunfs service list'"));
                 }
             }
             ServiceRequest::Resume => self.resume(),

@@ -99,7 +99,10 @@ impl UsageMeter {
             usage.programs = interval.programs.iter().map(|(name, it)| program(&fs, name, it, seconds)).collect();
             if let Some(bytes) = scrubbed_bytes {
                 let read = bytes.saturating_sub(previous.scrubbed_bytes.unwrap_or(0));
-                usage.programs.push(scrub(&fs, read as f64 / seconds));
+                // A scrub runs inside the daemon, so without its row the node's programs would seem to cause its load.
+                let (name, call) = (Some("(scrub)".to_owned()), "READ".to_owned());
+                let (bytes, inode) = (read as f64 / seconds, fs.root().get());
+                usage.programs.push(Program { name, call, bytes, inode, ..Program::default() });
             }
             usage.keep_busiest(PROGRAMS_MAX);
             for program in &mut usage.programs {
@@ -123,19 +126,8 @@ fn disk_totals(fs: &Fs) -> Io {
 
 fn disk_usage(id: String, before: Io, after: Io, seconds: f64) -> DiskUsage {
     let requests = after.requests.saturating_sub(before.requests) as f64;
-    let mut disk = DiskUsage { id, requests: requests / seconds, ..DiskUsage::default() };
-    if requests > 0.0 {
-        disk.seconds = Some(after.time.saturating_sub(before.time).as_secs_f64() / requests);
-    }
-    disk
-}
-
-/// The row of a scrub. It runs inside the daemon, so without this the node's programs would seem to cause its load.
-fn scrub(fs: &Fs, bytes_per_second: f64) -> Program {
-    let mut program = Program { name: Some("(scrub)".to_owned()), bytes: bytes_per_second, ..Program::default() };
-    "READ".clone_into(&mut program.call);
-    program.inode = fs.root().get();
-    program
+    let latency = (requests > 0.0).then(|| after.time.saturating_sub(before.time).as_secs_f64() / requests);
+    DiskUsage { id, requests: requests / seconds, seconds: latency }
 }
 
 fn program(fs: &Fs, name: &str, account: &Account, seconds: f64) -> Program {

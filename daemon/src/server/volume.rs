@@ -86,11 +86,8 @@ impl MountedVolume {
             None => (CacheMode::Private, None, None),
         };
         let device = cluster_node.as_ref().map_or(device, ClusterNode::device);
-        let corruption = Arc::new(CorruptionFlag::new(
-            Arc::clone(&device),
-            fs_options.replay,
-            cluster_node.as_ref().map(ClusterNode::cluster_handle),
-        ));
+        let cluster = cluster_node.as_ref().map(ClusterNode::cluster_handle);
+        let corruption = Arc::new(CorruptionFlag::new(Arc::clone(&device), fs_options.replay, cluster));
         let flag = Arc::clone(&corruption);
         let disk = SysfsEntry::of(path);
         let remounts_after = async move |cause: FsError| {

@@ -143,8 +143,7 @@ pub(crate) fn attach(backing: BorrowedFd<'_>) -> io::Result<(OwnedFd, FsId)> {
 /// The minor number is not the index where the loop driver reserves numbers for partitions.
 fn device_number(index: u32) -> io::Result<FsId> {
     let text = std::fs::read_to_string(format!("/sys/block/loop{index}/dev"))?;
-    let parse = |(major, minor): (&str, &str)| Some(FsId { major: major.parse().ok()?, minor: minor.parse().ok()? });
-    text.trim().split_once(':').and_then(parse).ok_or_else(|| io::ErrorKind::InvalidData.into())
+    FsId::parse(text.trim()).ok_or_else(|| io::ErrorKind::InvalidData.into())
 }
 
 fn checked(result: libc::c_int) -> io::Result<u32> {

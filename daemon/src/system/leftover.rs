@@ -31,11 +31,7 @@ pub(crate) fn clear_target(point: &Path) -> Result<(), DaemonError> {
 /// # Errors
 /// mountinfo or the daemon's record cannot be read.
 pub(crate) fn wait_for_dying(point: &Path) -> Result<bool, DaemonError> {
-    let mounts = read()?;
-    let Some(mount) = mountinfo::at(&mounts, point).filter(|mount| mount.is_ours()) else { return Ok(false) };
-    if !is_without_daemon(point) {
-        return Ok(false);
-    }
+    let Some(mount) = ours_at(point)?.filter(|_| is_without_daemon(point)) else { return Ok(false) };
     if let Some(daemon) = Registered::of(mount.fs) {
         daemon.wait().map_err(DaemonError::system("waiting for the previous daemon to exit"))?;
     }
@@ -45,9 +41,7 @@ pub(crate) fn wait_for_dying(point: &Path) -> Result<bool, DaemonError> {
 /// Waits for the exit of a killed daemon whose mount covers the mount point. Its guardian keeps the connection open, so
 /// the mount may still answer from the kernel's caches.
 pub(crate) fn wait_for_killed(point: &Path) -> Result<(), DaemonError> {
-    let mounts = read()?;
-    let daemon =
-        mountinfo::at(&mounts, point).filter(|mount| mount.is_ours()).and_then(|mount| Registered::of(mount.fs));
+    let daemon = ours_at(point)?.and_then(|mount| Registered::of(mount.fs));
     if let Some(daemon) = daemon.filter(|daemon| fuse::is_killed(daemon.record.pid)) {
         let reason = format!("for the killed daemon of this mount point (PID {}) to exit", daemon.record.pid);
         let _reporting = support::progress::report(move || Some(reason.clone()));
@@ -82,6 +76,10 @@ pub(crate) fn is_held(device: &Path) -> bool {
 
 fn read() -> Result<Vec<Mount>, DaemonError> {
     mountinfo::read().map_err(DaemonError::system("reading /proc/self/mountinfo"))
+}
+
+fn ours_at(point: &Path) -> Result<Option<Mount>, DaemonError> {
+    mountinfo::ours_at(point).map_err(DaemonError::system("reading /proc/self/mountinfo"))
 }
 
 fn detach(dead: &Mount) -> Result<(), DaemonError> {

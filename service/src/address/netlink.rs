@@ -92,7 +92,7 @@ impl Netlink {
             message.attributes.push(AddressAttribute::RoutePriority(FLOATING_METRIC));
         }
         message.attributes.push(AddressAttribute::Flags(flags));
-        self.request(RouteNetlinkMessage::NewAddress(message), NLM_F_ACK | NLM_F_CREATE | NLM_F_REPLACE, |_| ())
+        self.change(RouteNetlinkMessage::NewAddress(message), NLM_F_CREATE | NLM_F_REPLACE)
     }
 
     /// Adds a route to the subnet of a floating IPv4 address. The kernel deletes the route with the address.
@@ -112,7 +112,7 @@ impl Netlink {
             RouteAttribute::Oif(interface),
             RouteAttribute::Priority(FLOATING_METRIC),
         ];
-        match self.request(RouteNetlinkMessage::NewRoute(message), NLM_F_ACK | NLM_F_CREATE | NLM_F_APPEND, |_| ()) {
+        match self.change(RouteNetlinkMessage::NewRoute(message), NLM_F_CREATE | NLM_F_APPEND) {
             Err(error) if matches!(error.raw_os_error(), Some(libc::EEXIST | libc::ENETDOWN)) => Ok(()),
             added => added,
         }
@@ -120,16 +120,10 @@ impl Netlink {
 
     /// Succeeds if the address or its interface is already gone.
     pub(super) fn delete(&self, address: Address, interface: u32) -> io::Result<()> {
-        match self.request(RouteNetlinkMessage::DelAddress(address_message(address, interface)), NLM_F_ACK, |_| ()) {
+        let is_gone = |errno| matches!(errno, libc::EADDRNOTAVAIL | libc::ENODEV | libc::ENXIO | libc::EPERM);
+        match self.change(RouteNetlinkMessage::DelAddress(address_message(address, interface)), 0) {
             // Without the privilege, the address cannot have been added either.
-            Err(error)
-                if matches!(
-                    error.raw_os_error(),
-                    Some(libc::EADDRNOTAVAIL | libc::ENODEV | libc::ENXIO | libc::EPERM)
-                ) =>
-            {
-                Ok(())
-            }
+            Err(error) if error.raw_os_error().is_some_and(is_gone) => Ok(()),
             deleted => deleted,
         }
     }
@@ -146,7 +140,7 @@ impl Netlink {
         for _ in 0..DUMP_ATTEMPTS {
             found.clear();
             let is_consistent =
-                self.exchange(&RouteNetlinkMessage::GetAddress(request.clone()), NLM_F_DUMP, |reply| {
+                self.request(RouteNetlinkMessage::GetAddress(request.clone()), NLM_F_DUMP, |reply| {
                     if let RouteNetlinkMessage::NewAddress(reply) = reply {
                         found.extend(describe_address(reply));
                     }
@@ -235,24 +229,20 @@ impl Netlink {
     /// Discards the neighbour entry of `ip`, and makes the kernel resolve it again.
     pub(super) fn resolve(&self, ip: IpAddr, interface: u32) -> io::Result<()> {
         let mut message = neighbour_message(ip, interface);
-        self.request(RouteNetlinkMessage::DelNeighbour(message.clone()), NLM_F_ACK, |_| ()).ok();
+        self.change(RouteNetlinkMessage::DelNeighbour(message.clone()), 0).ok();
         message.header.flags = NeighbourFlags::Use;
-        self.request(RouteNetlinkMessage::NewNeighbour(message), NLM_F_ACK | NLM_F_CREATE, |_| ())
+        self.change(RouteNetlinkMessage::NewNeighbour(message), NLM_F_CREATE)
     }
 
-    fn request(
-        &self,
-        message: RouteNetlinkMessage,
-        flags: u16,
-        handle: impl FnMut(RouteNetlinkMessage),
-    ) -> io::Result<()> {
-        self.exchange(&message, flags, handle).map(drop)
+    /// Sends a request whose only reply is the acknowledgement.
+    fn change(&self, message: RouteNetlinkMessage, flags: u16) -> io::Result<()> {
+        self.request(message, NLM_F_ACK | flags, |_| ()).map(drop)
     }
 
     /// [`request::exchange`] with parsed messages.
-    fn exchange(
+    fn request(
         &self,
-        message: &RouteNetlinkMessage,
+        message: RouteNetlinkMessage,
         flags: u16,
         mut handle: impl FnMut(RouteNetlinkMessage),
     ) -> io::Result<bool> {

@@ -12,8 +12,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout};
 
-pub use self::report::{Failure, Report};
-pub use self::report::{Item, Overview};
+pub use self::report::{Failure, Item, Overview, Report};
 pub use self::review::Review;
 use crate::catalog::{Catalog, Change, Rejection, Service};
 use crate::definition::quoted;
@@ -182,9 +181,8 @@ impl Admin {
         let store = self.store.clone();
         let view = self.view()?;
         if view.peers.iter().any(|peer| peer.name.is_empty()) {
-            return Err("a node is joining, and its name is not known yet; nothing was changed. Try again"
-                .to_owned()
-                .into());
+            let reason = "a node is joining, and its name is not known yet; nothing was changed. Try again";
+            return Err(reason.to_owned().into());
         }
         let blocked = |_| "cannot read the service definitions; nothing was changed. See 'lunfs status'".to_owned();
         // The task finishes the read even after a timeout.

@@ -117,47 +117,35 @@ impl Admin {
         let locks = &self.store.locks;
         let ask = async |peer: &'a Member| (peer, timeout(limit, locks.glimpse(peer.id, Beacon::Status)).await);
         let own = locks.published().map(|status| (&view.own, status));
-        let mut collect_statuses = MemberStatuses::default();
+        let mut survey = MemberStatuses::default();
         for (peer, reply) in join_all(view.peers.iter().map(ask)).await {
             match reply {
-                Ok(status) => collect_statuses.nodes.extend(status.map(|status| (peer, status))),
-                Err(_) => collect_statuses.unresponsive.push(peer),
+                Ok(status) => survey.nodes.extend(status.map(|status| (peer, status))),
+                Err(_) => survey.unresponsive.push(peer),
             }
         }
-        collect_statuses.nodes.extend(own);
-        collect_statuses
+        survey.nodes.extend(own);
+        survey
     }
 
-    pub(super) fn item(
-        &self,
-        catalog: &Catalog,
-        service: &Service,
-        view: &View,
-        collect_statuses: &MemberStatuses<'_>,
-    ) -> Item {
+    pub(super) fn item(&self, catalog: &Catalog, service: &Service, view: &View, survey: &MemberStatuses<'_>) -> Item {
         let position = |(number, group): (usize, Vec<_>)| Some((number, group.iter().position(|it| *it == service)?));
-        let links_down = collect_statuses.candidates().filter(|node| node.status.entry(service.key()).is_link_down);
+        let links_down = survey.candidates().filter(|node| node.status.entry(service.key()).is_link_down);
         Item {
-            report: self.report(catalog, service, view, collect_statuses),
+            report: self.report(catalog, service, view, survey),
             options: catalog.options(service).clone(),
             start_order: catalog.groups().into_iter().enumerate().find_map(position).unwrap_or_default(),
             is_in_handover: catalog.handover.contains(&service.definition.name),
-            is_unverified: collect_statuses.candidates().any(|node| node.status.entry(service.key()).is_unverified),
+            is_unverified: survey.candidates().any(|node| node.status.entry(service.key()).is_unverified),
             links_down: links_down.map(|node| node.name.to_owned()).collect(),
             is_unmanaged: catalog.is_unmanaged(service),
         }
     }
 
-    fn report(
-        &self,
-        catalog: &Catalog,
-        service: &Service,
-        view: &View,
-        collect_statuses: &MemberStatuses<'_>,
-    ) -> Report {
+    fn report(&self, catalog: &Catalog, service: &Service, view: &View, survey: &MemberStatuses<'_>) -> Report {
         let key = service.key();
         let entry = |node: Candidate<'_>| node.status.entry(key);
-        let find = |matches: fn(Phase) -> bool| collect_statuses.candidates().find(|node| matches(entry(*node).phase));
+        let find = |matches: fn(Phase) -> bool| survey.candidates().find(|node| matches(entry(*node).phase));
         let active = find(Phase::is_owner)
             .or_else(|| find(|phase| phase == Phase::Stopping))
             .or_else(|| find(|phase| phase == Phase::Waiting));
@@ -167,18 +155,18 @@ impl Admin {
             detail: self.manager.as_ref().filter(|_| node.id == view.own.id).and_then(|own| own.last_failure(key)),
         };
         let failures: Vec<_> =
-            collect_statuses.candidates().filter(|node| entry(*node).phase == Phase::Failed).map(failure).collect();
+            survey.candidates().filter(|node| entry(*node).phase == Phase::Failed).map(failure).collect();
         let idle = if failures.is_empty() { Phase::Standby } else { Phase::Failed };
-        let unresponsive = collect_statuses.unresponsive.iter().map(|member| member.name.clone());
+        let unresponsive = survey.unresponsive.iter().map(|member| member.name.clone());
         Report {
             service: service.clone(),
             phase: active.map_or(idle, |node| entry(node).phase),
             node: active.map(|node| node.name.to_owned()),
-            target: collect_statuses.target(catalog, service),
+            target: survey.target(catalog, service),
             failures,
             last_failure: active.filter(|node| entry(*node).cause.is_some()).map(failure),
             unresponsive: unresponsive.filter(|name| service.definition.allows(name)).collect(),
-            is_current: collect_statuses.candidates().all(|node| node.status.revision == catalog.revision),
+            is_current: survey.candidates().all(|node| node.status.revision == catalog.revision),
         }
     }
 }

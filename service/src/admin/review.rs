@@ -12,6 +12,7 @@ use crate::address::vet::{self, Objection};
 use crate::catalog::{Catalog, Change, Rejection, Service};
 use crate::definition::{Address, Definition, quoted};
 use crate::edit::Edit;
+use crate::group::Candidate;
 use crate::node::{Member, View};
 use crate::runner;
 use crate::status::Phase;
@@ -82,25 +83,20 @@ impl Admin {
         if let Edit::Change(Change::Move { name, node }) = edit {
             // A node that has just mounted needs a moment to read the definitions.
             let is_available = async {
-                while !self
-                    .collect_statuses(view)
-                    .await
-                    .candidates()
-                    .any(|it| it.name == node && it.status.is_available)
-                {
+                let is_target = |it: Candidate<'_>| it.name == node && it.status.is_available;
+                while !self.collect_statuses(view).await.candidates().any(is_target) {
                     tokio::time::sleep(REPLY_TIMEOUT / 10).await;
                 }
             };
             if timeout(REPLY_TIMEOUT * 3, is_available).await.is_err() {
                 return Err(format!("node {node} is not available; mount the volume there with -o services").into());
             }
-            let group = next.groups().into_iter().find(|group| group.iter().any(|it| it.definition.name == *name));
             let survey = self.collect_statuses(view).await;
             let is_cut_off = |service: &&Service| {
                 let mut targets = survey.candidates().filter(|it| it.name == node);
                 service.enabled && targets.any(|it| it.status.entry(service.key()).is_link_down)
             };
-            if let Some(service) = group.into_iter().flatten().find(is_cut_off) {
+            if let Some(service) = next.group(name).into_iter().find(is_cut_off) {
                 let name = &service.definition.name;
                 return Err(format!("the network link of service {name} is down on {node}; nothing was changed").into());
             }
@@ -115,9 +111,8 @@ impl Admin {
                 let survey = self.collect_statuses(view).await;
                 let owner = catalog.service(name).and_then(|service| survey.owner(service));
                 if !matches!(owner, Some((_, Phase::Starting | Phase::Running))) {
-                    return Err(
-                        format!("service {name} is not running; nothing was changed. See 'lunfs status'").into()
-                    );
+                    let reason = format!("service {name} is not running; nothing was changed. See 'lunfs status'");
+                    return Err(reason.into());
                 }
             }
             Edit::Standby { node, is_standby: true } if !catalog.unmanaged.is_empty() => {

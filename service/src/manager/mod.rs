@@ -26,10 +26,6 @@ use crate::node::Node;
 pub struct Settings {
     /// The mount point.
     pub mount: PathBuf,
-    /// The arguments that make this executable call [`run`](crate::supervisor::run).
-    pub supervisor: Vec<String>,
-    /// The arguments that make it call [`launch`](crate::supervisor::launch) with the words that follow them.
-    pub launcher: Vec<String>,
     /// A locked file. Each supervisor keeps it open until its service is gone.
     pub exit_lock: File,
     /// Whether supervisors inherit standard error.

@@ -75,10 +75,7 @@ impl Peers {
 
     /// The peers that run services.
     pub(super) fn candidates(&self) -> Vec<Candidate<'_>> {
-        let candidates = self
-            .0
-            .iter()
-            .map(|(id, peer)| Some(Candidate { id: *id, name: &peer.name, status: peer.status.as_ref()? }));
-        candidates.flatten().collect()
+        let with_status = self.0.iter().filter_map(|(id, peer)| Some((*id, peer, peer.status.as_ref()?)));
+        with_status.map(|(id, peer, status)| Candidate { id, name: &peer.name, status }).collect()
     }
 }

@@ -35,11 +35,11 @@ pub(super) struct Resources {
     pub(super) instance: Option<Instance>,
     /// The unit that is known not to run on this host without a supervisor, and the time of that finding.
     swept: Option<(Program, Instant)>,
-    is_sweeping: bool,
+    pub(super) is_sweeping: bool,
     /// The state of the link check and the time of its last result. `None` before the first and during each check.
     links: Option<(Links, Instant)>,
     is_checking_links: bool,
-    has_checked_links: bool,
+    pub(super) has_checked_links: bool,
 }
 
 impl Resources {
@@ -85,10 +85,6 @@ impl Resources {
         is_due
     }
 
-    pub(super) const fn is_sweeping(&self) -> bool {
-        self.is_sweeping
-    }
-
     pub(super) fn end_sweep(&mut self, program: Program) {
         self.swept = Some((program, Instant::now()));
         self.is_sweeping = false;
@@ -107,10 +103,6 @@ impl Resources {
         self.links = Some((links, Instant::now()));
         self.is_checking_links = false;
         self.has_checked_links = true;
-    }
-
-    pub(super) const fn has_checked_links(&self) -> bool {
-        self.has_checked_links
     }
 
     /// Whether no background check is running. Its result could otherwise reach a later service of the same name.

@@ -238,8 +238,7 @@ impl Task {
 
     /// Carries out the scheduler's decisions, and publishes the result.
     fn update_placement(&mut self, view: &View) {
-        let catalog = self.context.catalog.lock().clone();
-        if let Some(catalog) = catalog {
+        if let Some(catalog) = self.context.catalog() {
             self.follow(&catalog);
             let status = self.schedule(&catalog, view);
             self.record_events();
@@ -294,11 +293,8 @@ impl Task {
 
     /// Stops the unit of a service if it is active on this host without a supervisor.
     fn sweep(&mut self, key: Key, catalog: &Catalog) {
-        let Some((resources, ScheduledService { spec, .. })) =
-            self.resources.get_mut(&key).zip(self.scheduler.services.get(&key))
-        else {
-            return;
-        };
+        let Some(resources) = self.resources.get_mut(&key) else { return };
+        let Some(ScheduledService { spec, .. }) = self.scheduler.services.get(&key) else { return };
         // During a handover, the unit may still belong to another service.
         let may_sweep = !catalog.handover.contains(&spec.definition.name) && !self.is_cleaning;
         if may_sweep && resources.begin_sweep(&spec.definition.program) {
@@ -331,7 +327,7 @@ impl Task {
                 messages.send(Message::LinksChecked(key, links, problem)).ok();
             });
         }
-        resources.has_checked_links()
+        resources.has_checked_links
     }
 
     /// Removes the processes and drop-ins that former services have left on this host, once no instance and no sweep of
@@ -341,7 +337,7 @@ impl Task {
         let programs: Vec<Program> = services().map(|scheduled| scheduled.spec.definition.program.clone()).collect();
         let is_busy = self.is_cleaning
             || services().any(ScheduledService::is_outdated)
-            || self.resources.values().any(Resources::is_sweeping);
+            || self.resources.values().any(|resources| resources.is_sweeping);
         if is_busy || self.cleaned.as_ref() == Some(&programs) {
             return;
         }
@@ -374,15 +370,11 @@ impl Task {
     fn schedule(&mut self, catalog: &Catalog, view: &View) -> Status {
         let all_peers = std::mem::take(&mut self.peers);
         let peers = all_peers.candidates();
-        let startable: Vec<Key> = self
-            .resources
-            .iter()
-            .filter(|(key, resources)| {
-                let service = catalog.services.iter().find(|service| service.key() == **key);
-                service.is_some_and(|service| resources.may_start(service, &self.reload, &peers))
-            })
-            .map(|(key, _)| *key)
-            .collect();
+        let may_start = |key: &Key, resources: &Resources| {
+            let service = catalog.services.iter().find(|service| service.key() == *key);
+            service.is_some_and(|service| resources.may_start(service, &self.reload, &peers))
+        };
+        let startable = self.resources.iter().filter(|(key, it)| may_start(key, it)).map(|(key, _)| *key).collect();
         let mut input = Input {
             catalog,
             id: view.own.id,
@@ -415,10 +407,8 @@ impl Task {
     }
 
     fn perform(&mut self, key: Key, action: Action) {
-        let (Some(resources), Some(scheduled)) = (self.resources.get_mut(&key), self.scheduler.services.get(&key))
-        else {
-            return;
-        };
+        let Some(resources) = self.resources.get_mut(&key) else { return };
+        let Some(scheduled) = self.scheduler.services.get(&key) else { return };
         match action {
             Action::Request => resources.lock = Some(Arc::new(self.store.locks.request_service_lock(key))),
             Action::Release => resources.release(),

@@ -20,10 +20,10 @@ pub(crate) fn stop_stray_unit(context: &Context, spec: &Spec) {
     if unit.foundation(&mut sleep) != Ok(Ok(None)) {
         return;
     }
-    let Ok(Some(_lock)) = unit.try_lock() else { return };
+    let Ok(Some(_lock)) = unit.drop_in.try_lock() else { return };
     // If starts were still allowed, the unit's daemon and supervisor have died. Another node may then own the service,
     // so a graceful stop is not safe.
-    let is_abandoned = unit.forbid_starts();
+    let is_abandoned = unit.drop_in.forbid_starts();
     if is_abandoned && unit.is_active(&mut sleep) == Ok(Ok(true)) {
         tracing::warn!(service, unit = unit.name, "killing a unit that has outlived its supervisor");
         unit.kill();

@@ -118,7 +118,6 @@ pub(crate) async fn run(
         options,
         node,
         mount: context.settings.mount.clone().into(),
-        launcher: context.settings.launcher.clone(),
         unit: unit.clone(),
         marks: tracking.as_ref().map(|tracking| tracking.marks.clone()),
         deadline: context.deadline.borrow().0,
@@ -156,7 +155,7 @@ async fn lock_unit(unit: Option<&Unit>, timeout: Duration) -> io::Result<Option<
     let expires = Instant::now() + timeout;
     let Some(unit) = unit else { return Ok(None) };
     while Instant::now() < expires {
-        if let Some(lock) = unit.try_lock()? {
+        if let Some(lock) = unit.drop_in.try_lock()? {
             return Ok(Some(lock));
         }
         tokio::time::sleep(LOCK_POLL).await;
@@ -192,7 +191,7 @@ fn spawn(context: &Context) -> io::Result<(Child, UnixStream)> {
     let socket = UnixStream::from_std(socket)?;
     let child = Command::new("/proc/self/exe")
         .arg0("lunfs")
-        .args(&settings.supervisor)
+        .args(["service", crate::supervisor::SUPERVISE])
         .stdin(OwnedFd::from(remote))
         .stdout(settings.exit_lock.try_clone()?)
         .stderr(if settings.logs_to_stderr { Stdio::inherit() } else { Stdio::null() })

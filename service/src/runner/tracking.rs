@@ -78,12 +78,8 @@ impl Marks {
             let mut values = limits.lines().filter_map(|line| line.strip_prefix("Max file locks"));
             values.any(|values| values.split_whitespace().next() == Some(&limit))
         };
-        proc::pids()
-            .into_iter()
-            .flatten()
-            .filter_map(|pid| Pid::from_raw(pid.cast_signed()))
-            .filter(is_marked)
-            .collect()
+        let all = proc::pids().into_iter().flatten().filter_map(|pid| Pid::from_raw(pid.cast_signed()));
+        all.filter(is_marked).collect()
     }
 }
 

@@ -39,7 +39,7 @@ pub(super) fn spawn(
 ) -> io::Result<(Pid, Tripwire)> {
     let mut launcher = Command::new("/proc/self/exe")
         .arg0("lunfs")
-        .args(&job.launcher)
+        .args(["service", super::LAUNCH, "--"])
         .args(words)
         .env_clear()
         .env("PATH", search_path())

@@ -15,10 +15,10 @@ pub(super) struct Link {
     socket: BufReader<UnixStream>,
     /// The incomplete last line.
     line: Vec<u8>,
-    deadline: Tick,
-    tuning: Tuning,
-    is_managed: bool,
-    is_stop_ordered: bool,
+    pub(super) deadline: Tick,
+    pub(super) tuning: Tuning,
+    pub(super) is_managed: bool,
+    pub(super) is_stop_ordered: bool,
 }
 
 impl Link {
@@ -36,24 +36,8 @@ impl Link {
         Ok((Self { socket, line: Vec::new(), deadline, tuning, is_managed: true, is_stop_ordered: false }, *job))
     }
 
-    pub(super) const fn deadline(&self) -> Tick {
-        self.deadline
-    }
-
     pub(super) fn remaining(&self) -> Duration {
         Duration::from_micros(self.deadline.since(now()).0)
-    }
-
-    pub(super) const fn tuning(&self) -> &Tuning {
-        &self.tuning
-    }
-
-    pub(super) const fn is_managed(&self) -> bool {
-        self.is_managed
-    }
-
-    pub(super) const fn is_stop_ordered(&self) -> bool {
-        self.is_stop_ordered
     }
 
     /// Waits for at most `time` and applies all pending orders. Returns the time until the deadline, or `None` if the

@@ -19,8 +19,7 @@ use std::time::{Duration, Instant};
 
 use self::check::Checker;
 use self::failsafe::KillTimer;
-pub use self::launch::launch;
-pub use self::launch::shed_daemon_settings;
+pub use self::launch::{launch, shed_daemon_settings};
 use self::link::Link;
 use self::processes::Processes;
 pub use self::user::check_user;
@@ -29,6 +28,11 @@ use crate::definition::Program;
 use crate::protocol::{End, Job, Report};
 use crate::status::Cause;
 use crate::unit::{Polled, Unit, Watch};
+
+/// The hidden subcommand of `lunfs service` that calls [`run`].
+pub const SUPERVISE: &str = "supervise";
+/// The hidden subcommand that calls [`launch()`] with the words that follow it.
+pub const LAUNCH: &str = "launch";
 
 const TICK: Duration = Duration::from_millis(100);
 const STOP_POLL: Duration = Duration::from_millis(5);
@@ -85,10 +89,10 @@ impl Guard {
     /// Waits for at most `time`, and returns an error if the service has to end.
     fn wait(&mut self, time: Duration) -> Result<(), End> {
         let remaining = self.link.receive(time.min(TICK)).ok_or(End::Killed)?;
-        if self.timer.as_mut().is_some_and(|timer| timer.arm(self.link.deadline())) {
-            self.link.report(&Report::Armed(self.link.deadline().0));
+        if self.timer.as_mut().is_some_and(|timer| timer.arm(self.link.deadline)) {
+            self.link.report(&Report::Armed(self.link.deadline.0));
         }
-        if self.link.is_stop_ordered() && !self.is_stopping {
+        if self.link.is_stop_ordered && !self.is_stopping {
             return Err(End::Stopped);
         }
         let kept = self.addresses.keep(remaining);
@@ -129,7 +133,7 @@ impl Supervisor {
         let mut mode = Mode::Managed;
         loop {
             self.guard.wait(TICK)?;
-            match (mode, self.guard.link.is_managed()) {
+            match (mode, self.guard.link.is_managed) {
                 (Mode::Managed | Mode::Resuming, false) => {
                     mode = Mode::Unmanaged;
                     self.guard.link.report(&Report::Managed(false));
@@ -138,11 +142,11 @@ impl Supervisor {
                     mode = Mode::Resuming;
                     // The last results can precede the operator's last step, so both are due at once.
                     unit_polled = None;
-                    checker = Checker::of(self.guard.link.tuning().check.as_deref());
+                    checker = Checker::of(self.guard.link.tuning.check.as_deref());
                 }
                 _ => {}
             }
-            let tuning = self.guard.link.tuning();
+            let tuning = &self.guard.link.tuning;
             if check != tuning.check {
                 check = tuning.check.clone();
                 checker = Checker::of(tuning.check.as_deref());
@@ -200,7 +204,7 @@ impl Supervisor {
         let name = unit.name.clone();
         let unit = self.unit.insert(unit);
         let watch = unit.start(&mut |time| {
-            let timeout = self.guard.link.tuning().unit_start_timeout;
+            let timeout = self.guard.link.tuning.unit_start_timeout;
             if started.elapsed() < timeout {
                 return self.guard.wait(time);
             }
@@ -239,7 +243,7 @@ impl Supervisor {
         self.guard.is_stopping = true;
         let started = Instant::now();
         let wait = |guard: &mut Guard, time| {
-            if started.elapsed() < guard.link.tuning().stop_timeout { guard.wait(time) } else { Err(End::Stopped) }
+            if started.elapsed() < guard.link.tuning.stop_timeout { guard.wait(time) } else { Err(End::Stopped) }
         };
         if let Some(unit) = &mut self.unit {
             unit.stop(&mut |time| wait(&mut self.guard, time))?;
@@ -249,7 +253,7 @@ impl Supervisor {
         while !self.processes.have_exited() {
             // A main process may not pass the signal on, like a shell that waits for a command. Its children then get
             // the last third of the time.
-            if started.elapsed() < self.guard.link.tuning().stop_timeout * 2 / 3 {
+            if started.elapsed() < self.guard.link.tuning.stop_timeout * 2 / 3 {
                 self.processes.terminate_mains();
             } else {
                 self.processes.terminate_all();

@@ -26,7 +26,7 @@ const KEY_MAX_CHARS: usize = 128;
 
 /// The files of one service.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct DropIn {
+pub(crate) struct DropIn {
     /// Identifies the unit that the service names. Mounts of one host share its owner file and its lock.
     key: String,
     file_name: String,
@@ -51,7 +51,7 @@ impl DropIn {
     }
 
     /// Excludes other sweeps and instances of the unit on this host. `None`: one of them holds the lock.
-    pub(super) fn try_lock(&self) -> io::Result<Option<File>> {
+    pub(crate) fn try_lock(&self) -> io::Result<Option<File>> {
         std::fs::create_dir_all(OWNER_FILES)?;
         let path = Path::new(OWNER_FILES).join(format!("{}.lock", self.key));
         let file = File::options().append(true).create(true).mode(0o600).open(path)?;
@@ -81,7 +81,7 @@ impl DropIn {
     }
 
     /// Returns whether starts were allowed.
-    pub(super) fn forbid_starts(&self) -> bool {
+    pub(crate) fn forbid_starts(&self) -> bool {
         std::fs::remove_file(self.owner_file()).is_ok()
     }
 

@@ -9,8 +9,6 @@ mod systemctl;
 mod watch;
 
 use std::collections::BTreeSet;
-use std::fs::File;
-use std::io;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
@@ -50,7 +48,8 @@ pub(crate) struct Polled {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Unit {
     systemctl: Systemctl,
-    drop_in: DropIn,
+    /// The caller of any method of the unit needs the lock of [`DropIn::try_lock`].
+    pub(crate) drop_in: DropIn,
     pub(crate) name: String,
     /// As of the last survey. The first is the named unit.
     members: Vec<String>,
@@ -79,16 +78,6 @@ impl Unit {
         {
             tracing::warn!(error, "cannot release the unit of a removed service; run 'systemctl daemon-reload'");
         }
-    }
-
-    /// The caller of any other method needs this lock. `None`: a sweep or an instance on this host holds it.
-    pub(crate) fn try_lock(&self) -> io::Result<Option<File>> {
-        self.drop_in.try_lock()
-    }
-
-    /// Returns whether starts were allowed.
-    pub(crate) fn forbid_starts(&self) -> bool {
-        self.drop_in.forbid_starts()
     }
 
     /// Whether a member is active or about to be.
@@ -206,7 +195,7 @@ impl Unit {
 
     /// Stops all members gracefully. Only `wait` limits the time.
     pub(crate) fn stop<E>(&mut self, wait: Wait<'_, E>) -> Result<(), E> {
-        self.forbid_starts();
+        self.drop_in.forbid_starts();
         let mut needs_job = true;
         loop {
             if needs_job {
@@ -231,7 +220,7 @@ impl Unit {
 
     /// Kills the processes of the known members without systemd, and returns whether there was one.
     pub(crate) fn kill_processes(&self) -> bool {
-        self.forbid_starts();
+        self.drop_in.forbid_starts();
         let groups = cgroup::of_units(&self.killable());
         let populated = groups.iter().filter(|group| !cgroup::processes(group).is_empty());
         populated.inspect(|group| cgroup::kill(group)).count() > 0

@@ -87,7 +87,7 @@ fn validate_edit(edit: Edit) {
         Edit::Add(spec) => drop(spec.validate()),
         Edit::Change(change) => {
             // Every node must be able to read the catalog that an accepted change stores.
-            let Ok(catalog) = Catalog::default().with(&change) else { return };
+            let Ok(catalog) = Catalog::default().edited(&Edit::Change(change.clone())) else { return };
             let Ok(stored) = catalog.encode() else { return };
             assert_eq!(Catalog::decode(&stored), Ok(catalog));
         }

@@ -68,7 +68,7 @@ impl Source for MountSource {
     }
 
     fn usage(&self) -> Option<Usage> {
-        let mut usage = Daemon::at(&self.0)?.usage().ok()?;
+        let mut usage: Usage = Daemon::at(&self.0)?.reply_to(control::Command::Usage).ok()?;
         let programs = usage.programs.iter_mut();
         let texts =
             programs.flat_map(|it| [&mut it.node, &mut it.call].into_iter().chain(&mut it.name).chain(&mut it.path));
@@ -95,7 +95,8 @@ impl Source for MountSource {
     }
 
     fn readiness(&self) -> Result<BTreeMap<String, bool>, String> {
-        Daemon::at(&self.0).ok_or("the mount has no daemon")?.readiness().map_err(|error| match error {
+        let daemon = Daemon::at(&self.0).ok_or("the mount has no daemon")?;
+        daemon.reply_to(control::Command::Readiness).map_err(|error| match error {
             ControlError::OldDaemon { .. } => error.to_string(),
             ControlError::Refused { message, .. } => message,
             _ => "the daemon does not respond".to_owned(),
@@ -127,9 +128,9 @@ pub(crate) fn daemon_of(spec: Option<&Path>) -> anyhow::Result<Daemon> {
     daemons.pop().ok_or_else(|| anyhow!("no lunfs volume is mounted on this host"))
 }
 
-/// [`control::Client::contention`], with escaped names.
+/// [`control::Command::Contention`], with escaped names.
 pub(crate) fn contention(daemon: &Daemon, inode: Option<u64>) -> anyhow::Result<Contention> {
-    let mut contention = daemon.contention(inode)?;
+    let mut contention: Contention = daemon.reply_to(control::Command::Contention { inode })?;
     for lock in &mut contention.locks {
         let holders = lock.holders.iter_mut().map(|holder| &mut holder.node);
         let waiters = lock.waiters.iter_mut().map(|waiter| &mut waiter.node);

@@ -15,13 +15,14 @@ use std::process::ExitCode;
 
 use anyhow::{Context, bail, ensure};
 use clap::{ArgGroup, Args, Subcommand};
-use daemon::server::services::{LAUNCH, SUPERVISE, run_as_supervisor};
+use daemon::server::services::run_as_supervisor;
 use mounts::client::Daemon;
 use service::admin::{Item, Overview};
 use service::catalog::Change;
 use service::definition::Program;
 use service::edit::Edit;
 use service::options::Spec;
+use service::supervisor::{LAUNCH, SUPERVISE};
 
 use self::apply::Apply;
 use self::settings::{Setting, Settings};

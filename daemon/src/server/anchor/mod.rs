@@ -14,9 +14,7 @@ mod signature;
 use std::io::{self, BufRead, BufReader, Write};
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::UnixStream;
-use std::os::unix::process::CommandExt;
 use std::path::Path;
-use std::process::{Command, Stdio};
 
 use block::ofd::{self, LockType, Range};
 use fuse::proxy;
@@ -24,6 +22,7 @@ use mounts::connection;
 use mounts::mountinfo::FsId;
 use mounts::syscall::Source;
 
+use super::proxy::helper_command;
 use crate::system::anchor;
 use crate::system::options::Options;
 
@@ -48,16 +47,8 @@ pub(super) fn mount(
 ) -> io::Result<()> {
     // Closing the socket ends a server that is still starting.
     let (socket, server_end) = UnixStream::pair()?;
-    let mut child = Command::new("/proc/self/exe")
-        .arg0("lunfs")
-        .arg(server::ARGUMENT)
-        .args(uuid.map(|uuid| uuid::Uuid::from_bytes(uuid).to_string()))
-        .current_dir("/")
-        .stdin(OwnedFd::from(server_end))
-        .stdout(Stdio::null())
-        .stderr(Stdio::null())
-        .process_group(0)
-        .spawn()?;
+    let uuid = uuid.map(|uuid| uuid::Uuid::from_bytes(uuid).to_string());
+    let mut child = helper_command(server_end).arg(server::ARGUMENT).args(uuid).spawn()?;
     std::thread::Builder::new().name("lunfs-reaper".to_owned()).spawn(move || child.wait())?;
     let mut lines = BufReader::new(&socket).lines();
     let mut next_step = || {

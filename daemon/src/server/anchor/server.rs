@@ -170,7 +170,7 @@ fn write(phase: &Mutex<Phase>, jobs: &Sender<Job>, has_failed: &mut bool) -> boo
         jobs.send(job(confirmation)).is_ok() && confirmed.recv_timeout(JOB_MAX).is_ok()
     };
     let is_dirty = run(Job::Dirty);
-    let succeeds = mounts::sync::commit_for_anchor(fs) && is_dirty;
+    let succeeds = mounts::sync::commit_mount(fs, true).is_ok() && is_dirty;
     if std::mem::replace(has_failed, !succeeds) && succeeds {
         run(Job::ClearError);
     }

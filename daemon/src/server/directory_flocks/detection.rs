@@ -195,7 +195,7 @@ impl DirectoryFlocks {
         let (inode, newest) = (self.inode_of(key), self.table.lock().last_ticket);
         let locks = self.all_locks().await.into_iter();
         let pids: Vec<u32> =
-            locks.filter(|it| it.inode == inode && Some(it.pid) != self.keeper.pid()).map(|it| it.pid).collect();
+            locks.filter(|it| it.inode == inode && Some(it.pid) != fuse::proxy::keeper()).map(|it| it.pid).collect();
         // The process that has taken a lock may have passed it on and exited.
         let ids_of = |pid: &u32| match tracker.author_of(*pid) {
             author if author.is_placeholder() => vec![ProgramId::ALL],

@@ -33,7 +33,7 @@ impl DirectoryFlocks {
         // The mode of each inode's blocker, and of the strongest lock of a program.
         let (mut blockers, mut locked) = (BTreeMap::new(), BTreeMap::<u64, bool>::new());
         for lock in self.all_locks().await {
-            if Some(lock.pid) == self.keeper.pid() {
+            if Some(lock.pid) == fuse::proxy::keeper() {
                 blockers.insert(lock.inode, if lock.is_exclusive { Blocker::Exclusive } else { Blocker::Shared });
             } else {
                 *locked.entry(lock.inode).or_default() |= lock.is_exclusive;
@@ -69,7 +69,7 @@ impl DirectoryFlocks {
                 let turn = self.clock.timeout(super::TICK, self.locks.try_turn(key.node, key.generation, true)).await;
                 self.with_directory(key, |it| it.turn = turn.flatten());
             }
-            self.tend(key);
+            self.tend(key, super::turns::RETRY_MIN);
         }
     }
 

@@ -11,9 +11,7 @@ use std::io::{self, BufRead, BufReader, Write};
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::net::{UnixListener, UnixStream};
-use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -64,7 +62,7 @@ struct Link {
 
 /// The possible paths of the socket. A file beside it has the keeper's PID.
 fn sockets(fs: FsId) -> impl Iterator<Item = PathBuf> {
-    support::runtime_files::folders().into_iter().map(move |folder| folder.join(format!("{fs}.keeper")))
+    support::runtime_files::named(format!("{fs}.keeper"))
 }
 
 fn pid_file(socket: &Path) -> PathBuf {
@@ -79,10 +77,6 @@ impl Keeper {
     /// Connects to the keeper of an earlier daemon, if there is one.
     pub(super) fn reconnect(&self) {
         self.link.lock().connect();
-    }
-
-    pub(super) fn pid(&self) -> Option<u32> {
-        proxy::keeper()
     }
 
     /// Holds the strongest blocker up to `wanted` that the locks of programs allow, and returns it.
@@ -114,15 +108,8 @@ impl Link {
         std::fs::remove_file(socket).ok();
         let listener = UnixListener::bind(socket)?;
         std::fs::set_permissions(socket, Permissions::from_mode(0o600))?;
-        let mut child = Command::new("/proc/self/exe")
-            .arg0("lunfs")
-            .args([proxy::ARGUMENT, ARGUMENT, &self.fs.major.to_string(), &self.fs.minor.to_string()])
-            .current_dir("/")
-            .stdin(OwnedFd::from(listener))
-            .stdout(Stdio::null())
-            .stderr(Stdio::null())
-            .process_group(0)
-            .spawn()?;
+        let arguments = [proxy::ARGUMENT, ARGUMENT, &self.fs.major.to_string(), &self.fs.minor.to_string()];
+        let mut child = crate::server::proxy::helper_command(listener).args(arguments).spawn()?;
         let recorded = std::fs::write(pid_file(socket), child.id().to_string());
         std::thread::Builder::new().spawn(move || child.wait())?;
         recorded

@@ -128,7 +128,7 @@ impl DirectoryFlocks {
 
     fn close(&self, ticket: u64) {
         if let Some(key) = self.with_table(|table| table.close(ticket)) {
-            self.tend(key);
+            self.tend(key, turns::RETRY_MIN);
         }
         self.closed.notify_waiters();
     }

@@ -23,7 +23,7 @@ const YIELD_MAX: Duration = Duration::from_secs(3);
 /// How long it tries if no peer admits to the turn. Its holder may have failed.
 const UNEXPLAINED_MAX: Duration = Duration::from_millis(300);
 /// The pauses of a blocked node between its attempts, which grow while a peer has the lock.
-const RETRY_MIN: Duration = Duration::from_millis(5);
+pub(super) const RETRY_MIN: Duration = Duration::from_millis(5);
 const RETRY_MAX: Duration = Duration::from_millis(200);
 /// The first pause after yielding. No program had a lock, so the open descriptions are probably idle.
 const RETRY_AFTER_YIELD: Duration = Duration::from_secs(1);
@@ -90,7 +90,7 @@ impl DirectoryFlocks {
             let turn = self.obtain(key, retry_after).await;
             self.install(key, turn, is_locked).await;
         }
-        self.tend(key);
+        self.tend(key, RETRY_MIN);
     }
 
     async fn install(&self, key: Key, turn: Option<Turn>, is_locked: bool) {
@@ -219,16 +219,12 @@ impl DirectoryFlocks {
             it.attempted_at = None;
         });
         if refusal != Some(TurnAnswer::Exclusive) {
-            self.tend_after(key, RETRY_AFTER_YIELD);
+            self.tend(key, RETRY_AFTER_YIELD);
         }
     }
 
     /// Starts the task that regains the turn of a directory, and removes its blocker when it is closed.
-    pub(super) fn tend(&self, key: Key) {
-        self.tend_after(key, RETRY_MIN);
-    }
-
-    fn tend_after(&self, key: Key, mut pause: Duration) {
+    pub(super) fn tend(&self, key: Key, mut pause: Duration) {
         let is_settled = |it: &Directory| it.is_free() || it.open == 0 && !it.may_be_blocked;
         let start = |it: &mut Directory| {
             (!is_settled(it) && !std::mem::replace(&mut it.is_tended, true)).then(|| Arc::clone(&it.transition))

@@ -5,26 +5,19 @@
 
 use std::collections::HashMap;
 use std::os::unix::ffi::OsStrExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::{Arc, Weak};
 
 use fs_core::fs::Fs;
 use fs_core::types::addr::InodeNo;
 use fuse::FuseNodeId;
 use fuse_mount::coherence::KernelCache;
-use mounts::mountinfo::{self, FsId};
+use mounts::mountinfo::{self, FsId, Mount};
 use rustix::fs::{AtFlags, CWD, StatxFlags};
 use support::proc;
 
 /// Bounds the memory for the paths of open files, to about 10 MiB with usual lengths.
 const OPEN_FILES_MAX: usize = 100_000;
-
-/// A mount of the volume, in some mount namespace.
-struct View {
-    point: PathBuf,
-    /// The directory of the volume that it shows.
-    root: PathBuf,
-}
 
 /// Records the paths in `fs`, which is mounted with the device number `mount`.
 pub(in super::super) fn restore(fs: &Arc<Fs>, cache: &KernelCache, mount: FsId) {
@@ -61,16 +54,15 @@ fn scan(fs: &Weak<Fs>, mount: FsId) {
 }
 
 /// The mounts of the volume that a process sees, the innermost first.
-fn views_of(pid: u32, mount: FsId) -> Vec<View> {
-    let all = mountinfo::of_process_with_roots(pid).unwrap_or_default().into_iter();
-    let mut views =
-        Vec::from_iter(all.filter(|(it, _)| it.fs == mount).map(|(it, root)| View { point: it.point, root }));
+fn views_of(pid: u32, mount: FsId) -> Vec<Mount> {
+    let mut views = mountinfo::of_process(pid).unwrap_or_default();
+    views.retain(|view| view.fs == mount);
     views.sort_by_key(|view| std::cmp::Reverse(view.point.components().count()));
     views
 }
 
 /// The inode behind a link of `/proc`, and its path relative to the root of the volume. `None`: it is not on the volume.
-fn identify(link: &Path, views: &[View], mount: FsId) -> Option<(InodeNo, Vec<u8>)> {
+fn identify(link: &Path, views: &[Mount], mount: FsId) -> Option<(InodeNo, Vec<u8>)> {
     let seen = link.read_link().ok()?;
     let path = views.iter().find_map(|view| Some(view.root.join(seen.strip_prefix(&view.point).ok()?)))?;
     // With these arguments, the kernel sends no FUSE request.

@@ -68,7 +68,7 @@ impl Replication {
                 let peers = Arc::downgrade(&self.peers);
                 let connections = Arc::clone(connections);
                 let reply = move |requester| reply(message, peers.upgrade()?.lock().get_mut(&requester)?, &connections);
-                locks.request_responder_beacon(message.to(view.own.id), Arc::new(reply))
+                locks.request(message.to(view.own.id), None, Some(Arc::new(reply)))
             };
             self.beacons = [Message::Changed, Message::Restart, Message::Next].map(request_beacon).into();
         }
