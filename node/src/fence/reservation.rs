@@ -73,18 +73,6 @@ pub trait Reservations {
         Err(unusable("cannot verify the registration of a path"))
     }
 
-    /// Aborts the in-flight commands of all initiators, provided that the target notifies them, so that they retry.
-    /// Returns `false` if it did nothing; the result of [`preempt_and_abort`](Self::preempt_and_abort) is then the only
-    /// evidence.
-    ///
-    /// [`ReservationFence`] does not call this: it can stall every node until the target gives up a dead connection.
-    ///
-    /// # Errors
-    /// The attempt failed, and commands may still be in flight.
-    fn drop_commands(&mut self) -> Result<bool, FenceError> {
-        Ok(false)
-    }
-
     /// All registered keys, of all nodes and paths.
     ///
     /// # Errors
@@ -129,10 +117,6 @@ impl<R: Reservations + ?Sized> Reservations for Box<R> {
 
     fn has_key(&mut self, key: u64) -> Result<bool, FenceError> {
         (**self).has_key(key)
-    }
-
-    fn drop_commands(&mut self) -> Result<bool, FenceError> {
-        (**self).drop_commands()
     }
 
     fn keys(&mut self) -> Result<Vec<u64>, FenceError> {
@@ -466,7 +450,8 @@ impl<R: Reservations> ReservationFence<R> {
     }
 
     /// Removes the key `victim`, unless another survivor has done so. Afterwards the disk accepts no write of the
-    /// victim.
+    /// victim. It never resets the logical unit, which can stall every node until the target gives up a dead
+    /// connection.
     ///
     /// # Errors
     /// The victim may still be able to write.

@@ -1,5 +1,5 @@
 //! SCSI-3 persistent reservations, through the SCSI generic ioctl. The encodings are those of SPC-4: 6.15 and 6.16 for
-//! the commands, 7.5.8 for the control mode page, and 4.5 for sense data.
+//! the commands, and 4.5 for sense data.
 
 // The ioctls have no safe wrappers.
 #![allow(unsafe_code)]
@@ -35,11 +35,6 @@ const REGISTER_FLAGS: [u8; 4] = [APTPL, APTPL | ALL_TG_PT, 0, ALL_TG_PT];
 const RESPONSE_BYTES: u16 = 8192;
 /// The kernel's default timeout for the I/O of a SCSI disk.
 const TIMEOUT_DEFAULT_MS: u32 = 30_000;
-const MODE_SENSE: u8 = 0x5a;
-const CONTROL_PAGE: u8 = 0x0a;
-/// "Task aborted status", in byte 5 of the control mode page: the target notifies an initiator whose commands another
-/// initiator has aborted.
-const TAS: u8 = 0x40;
 /// The maximum number of attempts for a command. A target reports one pending unit attention per attempt instead of
 /// executing the command.
 const ATTEMPTS_MAX: usize = 16;
@@ -92,14 +87,6 @@ pub trait Carrier {
     /// # Errors
     /// As above.
     fn fetch(&mut self, command: &[u8], response: &mut [u8]) -> io::Result<usize>;
-
-    /// Resets the logical unit, which aborts the in-flight commands of all initiators.
-    ///
-    /// # Errors
-    /// The reset was not performed, or timed out.
-    fn reset(&mut self) -> io::Result<()> {
-        Err(io::ErrorKind::Unsupported.into())
-    }
 }
 
 fn command_in(action: InAction) -> [u8; 10] {
@@ -114,20 +101,6 @@ fn command_out(action: OutAction) -> [u8; 10] {
         RESERVATION_TYPE
     };
     [OUT, action as u8, kind, 0, 0, 0, 0, 0, 24, 0]
-}
-
-/// MODE SENSE for the control mode page, without block descriptors.
-fn command_mode() -> [u8; 10] {
-    let len = RESPONSE_BYTES.to_be_bytes();
-    [MODE_SENSE, 0x08, CONTROL_PAGE, 0, 0, 0, 0, len[0], len[1], 0]
-}
-
-/// Whether the control mode page in a response to MODE SENSE has TAS set.
-fn parse_tas(response: &[u8]) -> Option<bool> {
-    // The target may return block descriptors although the command disables them.
-    let descriptors = usize::from(u16::from_be_bytes(response.get(6..8)?.try_into().ok()?));
-    let page = response.get(8_usize.checked_add(descriptors)?..)?;
-    (page.first()? & 0x3f == CONTROL_PAGE).then_some(page.get(5)? & TAS != 0)
 }
 
 fn parameters(action: OutAction, key: u64, other: u64, flags: u8) -> [u8; PARAMETER_BYTES] {
@@ -189,15 +162,11 @@ impl<C: Carrier> Scsi<C> {
         with_retry(|| self.0.send(&command_out(action), parameters))
     }
 
-    fn fetch(&mut self, command: &[u8]) -> io::Result<Vec<u8>> {
-        let mut response = vec![0; usize::from(RESPONSE_BYTES)];
-        let received = with_retry(|| self.0.fetch(command, &mut response))?;
-        response.truncate(received);
-        Ok(response)
-    }
-
     fn response(&mut self, action: InAction, step: &'static str) -> Result<Vec<u8>, FenceError> {
-        self.fetch(&command_in(action)).map_err(|source| failed(step, source))
+        let mut response = vec![0; usize::from(RESPONSE_BYTES)];
+        let received = with_retry(|| self.0.fetch(&command_in(action), &mut response));
+        response.truncate(received.map_err(|source| failed(step, source))?);
+        Ok(response)
     }
 }
 
@@ -293,25 +262,6 @@ impl<C: Carrier> Reservations for Scsi<C> {
         Ok(false)
     }
 
-    /// Resets the logical unit, but only if TAS is set. Without it, other initiators would wait for their aborted
-    /// commands until these time out.
-    fn drop_commands(&mut self) -> Result<bool, FenceError> {
-        let has_tas = match self.fetch(&command_mode()) {
-            Ok(response) => parse_tas(&response).unwrap_or(false),
-            // The target has no control mode page. After any other error, TAS is unknown.
-            Err(error) if reason(&error).is_some_and(|(key, _)| key == ILLEGAL_REQUEST) => false,
-            Err(source) => return Err(failed("cannot read the control mode page", source)),
-        };
-        if !has_tas {
-            return Ok(false);
-        }
-        match self.0.reset() {
-            Ok(()) => Ok(true),
-            Err(error) if error.kind() == io::ErrorKind::Unsupported => Ok(false),
-            Err(source) => Err(failed("cannot reset the logical unit", source)),
-        }
-    }
-
     fn keys(&mut self) -> Result<Vec<u64>, FenceError> {
         let response = self.response(InAction::ReadKeys, "cannot read the registered keys")?;
         parse_keys(&response).ok_or_else(|| truncated("READ KEYS"))
@@ -354,9 +304,6 @@ struct SgIo {
 const _: () = assert!(size_of::<SgIo>() == 88);
 
 const SG_IO: libc::c_ulong = 0x2285;
-const SG_SCSI_RESET: libc::c_ulong = 0x2284;
-/// Resets the logical unit, and does not escalate to a target, bus or host reset if that fails.
-const RESET_UNIT_ONLY: libc::c_int = 0x101;
 const TO_DEVICE: libc::c_int = -2;
 const FROM_DEVICE: libc::c_int = -3;
 
@@ -438,13 +385,6 @@ impl Carrier for SgDevice {
     fn fetch(&mut self, command: &[u8], response: &mut [u8]) -> io::Result<usize> {
         self.run(command, response.as_mut_ptr(), response.len(), FROM_DEVICE)
     }
-
-    fn reset(&mut self) -> io::Result<()> {
-        let mut reset_kind = RESET_UNIT_ONLY;
-        // SAFETY: the kernel reads one integer, which lives until the call returns.
-        let response = unsafe { libc::ioctl(self.0.as_raw_fd(), SG_SCSI_RESET, &raw mut reset_kind) };
-        if response == -1 { Err(io::Error::last_os_error()) } else { Ok(()) }
-    }
 }
 
 #[cfg(test)]
@@ -465,7 +405,6 @@ mod tests {
         );
         let registering = parameters(OutAction::RegisterAndIgnoreExistingKey, 0, 0xff, APTPL);
         assert_eq!(registering, [0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0xff, 0, 0, 0, 0, 1, 0, 0, 0]);
-        assert_eq!(command_mode(), [0x5a, 8, 0x0a, 0, 0, 0, 0, 0x20, 0, 0]);
     }
 
     #[test]
@@ -482,12 +421,5 @@ mod tests {
         (held[7], held[21]) = (16, 7);
         assert_eq!(parse_reservation(&held), Some(Some(7)));
         assert_eq!(parse_reservation(&held[..12]), None);
-        let mut mode = vec![0, 18, 0, 0, 0, 0, 0, 0, 0x8a, 10, 0, 0, 0, 0x40, 0, 0];
-        assert_eq!(parse_tas(&mode), Some(true));
-        mode[13] = 0;
-        assert_eq!(parse_tas(&mode), Some(false));
-        assert_eq!(parse_tas(&mode[..13]), None);
-        mode[7] = 8;
-        assert_eq!(parse_tas(&mode), None);
     }
 }

@@ -152,10 +152,6 @@ impl Carrier for Nexus {
         reply[8..8 + body.len()].copy_from_slice(&body);
         Ok(8 + body.len())
     }
-
-    fn reset(&mut self) -> io::Result<()> {
-        panic!("a logical unit reset stalls the survivors")
-    }
 }
 
 pub type Fence = ReservationFence<Scsi<Nexus>>;
