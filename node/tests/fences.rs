@@ -9,7 +9,7 @@ use cluster::area::descriptor::{HostProcess, NodeDescriptor};
 use cluster::id::{Generation, NodeId, Nonce, SlotNo};
 use node::fence::agent::{AgentFence, AgentSet};
 use node::fence::same_host::{SameHostFence, host_of};
-use node::fence::{FenceError, FenceMethod, Target};
+use node::fence::{FenceError, Target};
 
 fn target(nonce: u64, name: &str, host: HostProcess) -> Target {
     Target {
@@ -38,6 +38,11 @@ fn agent(script: &str) -> (tempfile::TempDir, AgentFence) {
     (dir, agent)
 }
 
+fn power_off(agent: &AgentFence, node: &str) -> Result<(), FenceError> {
+    agent.switch_off(node)?;
+    agent.verify_off(node)
+}
+
 const WORKING_AGENT: &str = r#"#!/bin/sh
 while IFS='=' read -r name value; do
   case $name in action) action=$value ;; plug) plug=$value ;; ip) ip=$value ;; esac
@@ -54,31 +59,27 @@ esac
 
 #[test]
 fn agent_powers_a_machine_off_and_its_status_is_verified() {
-    let (dir, mut agent) = agent(WORKING_AGENT);
+    let (dir, agent) = agent(WORKING_AGENT);
     agent.probe().unwrap();
-    agent.fence(&target(1, "web", HostProcess::default())).unwrap();
+    power_off(&agent, "web").unwrap();
     let exists = |name: &str| dir.path().join(name).exists();
     assert!(exists("outlet-3.off") && !exists("outlet-3.on"));
-    agent.switch_on(&target(1, "web", HostProcess::default())).unwrap();
+    agent.switch_on("web").unwrap();
     assert!(exists("outlet-3.on"));
-    agent.fence(&target(1, "other", HostProcess::default())).unwrap();
+    power_off(&agent, "other").unwrap();
     assert!(dir.path().join("other.off").exists(), "a node that is not listed goes by its name");
-    let injected = target(1, "a\naction=on", HostProcess::default());
-    assert!(matches!(agent.fence(&injected), Err(FenceError::Unusable { .. })));
+    assert!(matches!(power_off(&agent, "a\naction=on"), Err(FenceError::Unusable { .. })));
 }
 
 #[test]
 fn agent_without_a_verified_power_off_confirms_nothing() {
-    let (_dir, mut always_succeeding) = agent("#!/bin/sh\ncat >/dev/null\nexit 0\n");
-    assert!(matches!(
-        always_succeeding.fence(&target(1, "web", HostProcess::default())),
-        Err(FenceError::NotConfirmed { .. })
-    ));
-    let (_dir, mut failing) = agent("#!/bin/sh\nexit 1\n");
-    assert!(failing.probe().is_err() && failing.fence(&target(1, "web", HostProcess::default())).is_err());
+    let (_dir, always_succeeding) = agent("#!/bin/sh\ncat >/dev/null\nexit 0\n");
+    assert!(matches!(power_off(&always_succeeding, "web"), Err(FenceError::NotConfirmed { .. })));
+    let (_dir, failing) = agent("#!/bin/sh\nexit 1\n");
+    assert!(failing.probe().is_err() && power_off(&failing, "web").is_err());
     let (_dir, mut hanging) = agent("#!/bin/sh\nexec sleep 1000\n");
     hanging.timeout = Duration::from_millis(50);
-    assert!(matches!(hanging.fence(&target(1, "web", HostProcess::default())), Err(FenceError::NotConfirmed { .. })));
+    assert!(matches!(power_off(&hanging, "web"), Err(FenceError::NotConfirmed { .. })));
     let (_dir, mut missing) = agent("");
     missing.program = "/nonexistent/fence_agent".into();
     assert!(matches!(missing.probe(), Err(FenceError::Io { .. })));
@@ -111,8 +112,8 @@ fn each_node_is_fenced_with_its_own_options_and_an_unlisted_one_is_not() {
     let (dir, set) = described_agent(CONTROLLER, POWER, &[("a", "ip=bmc-a"), ("b", "ip=bmc-b")]);
     let agents = set.check().unwrap();
     agents.probe(Duration::MAX).unwrap();
-    agents.fence(&target(1, "b", HostProcess::default())).unwrap();
-    assert!(agents.fence(&target(2, "c", HostProcess::default())).is_err());
+    power_off(&agents.for_node("b").unwrap(), "b").unwrap();
+    assert!(agents.for_node("c").is_err());
     assert_eq!(std::fs::read_to_string(dir.path().join("off")).unwrap(), "bmc-b b\n");
 }
 
@@ -206,7 +207,7 @@ fn same_host() -> SameHostFence {
 #[test]
 fn a_process_of_this_host_is_killed_and_waited_for() {
     let (mut child, host) = victim();
-    let mut method = same_host();
+    let method = same_host();
     method.probe().unwrap();
     assert!(!method.has_exited(&host).unwrap());
     method.fence(&target(1, "child", host)).unwrap();
@@ -237,7 +238,7 @@ fn process_with_a_replaced_executable_is_killed() {
     std::fs::remove_file(&program).unwrap();
     let mut host = host_of(child.id()).unwrap();
     set_machine_id(&mut host);
-    let mut method = SameHostFence { executable: program, ..same_host() };
+    let method = SameHostFence { executable: program, ..same_host() };
     method.fence(&target(1, "child", host)).unwrap();
     assert!(!child.wait().unwrap().success());
 }
@@ -269,14 +270,14 @@ fn a_process_with_other_pid_or_time_namespace_is_distinguished() {
 #[test]
 fn unrelated_processes_are_not_killed() {
     let (mut child, host) = victim();
-    let mut method = same_host();
-    let refused = |method: &mut SameHostFence, host: HostProcess| {
+    let method = same_host();
+    let refused = |method: &SameHostFence, host: HostProcess| {
         assert!(matches!(method.fence(&target(1, "child", host)), Err(FenceError::Unusable { .. })));
     };
-    refused(&mut method, HostProcess { boot: [9; 16], ..host });
-    refused(&mut method, HostProcess { namespaces: 1, ..host });
-    refused(&mut method.clone(), method.own);
-    refused(&mut SameHostFence { executable: "/bin/other".into(), ..method.clone() }, host);
+    refused(&method, HostProcess { boot: [9; 16], ..host });
+    refused(&method, HostProcess { namespaces: 1, ..host });
+    refused(&method, method.own);
+    refused(&SameHostFence { executable: "/bin/other".into(), ..method.clone() }, host);
     // The PID has been reused: the target has exited, and the new process must not be killed.
     method.fence(&target(1, "child", HostProcess { start_time: host.start_time + 1, ..host })).unwrap();
     assert!(child.try_wait().unwrap().is_none());

@@ -1,10 +1,10 @@
 //! Fencing by SCSI reservation, against a mock target that follows SPC-4 and can imitate the deviations of LIO and tgt.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, unreachable_pub)] // a test
 
+use node::fence::FenceError;
 use node::fence::reservation::{Audit, Restored};
-use node::fence::{FenceError, FenceMethod};
 
-use crate::scsi::{self, ALL_TG_PT, APTPL, Disk, PREEMPT, PREEMPT_AND_ABORT, Unit, member, target};
+use crate::scsi::{self, ALL_TG_PT, APTPL, Disk, PREEMPT, PREEMPT_AND_ABORT, Unit, fence, member};
 
 #[test]
 fn all_safety_rules_hold() {
@@ -18,11 +18,11 @@ fn all_safety_rules_hold() {
 fn a_victim_loses_all_its_paths_cannot_fence_and_can_rejoin() {
     let disk = Disk::default();
     let (mut one, mut two) = (disk.join(&[1, 2], 11), disk.join(&[3, 4], 22));
-    one.fence(&target(22)).unwrap();
+    fence(&mut one, 22).unwrap();
     assert_eq!(disk.writers(), [1, 2]);
     assert!(!two.is_in_force().unwrap());
-    assert!(two.fence(&target(11)).is_err());
-    assert!(one.fence(&target(11)).is_err());
+    assert!(fence(&mut two, 11).is_err());
+    assert!(fence(&mut one, 11).is_err());
     two.renew(33).unwrap();
     assert_eq!(disk.writers(), [1, 2, 3, 4]);
 }
@@ -35,7 +35,7 @@ fn a_target_without_preempt_and_abort_fences_by_preempt() {
             Disk::with(Unit { unsupported_actions, refused_flags: APTPL | ALL_TG_PT, is_tgt, ..Unit::default() });
         // The victim created the reservation.
         let (_one, mut two) = (disk.join(&[1], 11), disk.join(&[2], 22));
-        two.fence(&target(11)).unwrap();
+        fence(&mut two, 11).unwrap();
         assert_eq!(disk.writers(), [2]);
     }
 }
@@ -55,7 +55,7 @@ fn only_lio_is_not_asked_to_abort_commands() {
     ] {
         let disk = Disk::with(Unit { vendor: Some(*vendor), identification, ..Unit::default() });
         let (_one, mut two) = (disk.join(&[1], 11), disk.join(&[2], 22));
-        two.fence(&target(11)).unwrap();
+        fence(&mut two, 11).unwrap();
         assert_eq!(disk.writers(), [2]);
         assert_eq!(disk.unit().preempts, [action]);
     }
@@ -69,11 +69,11 @@ fn the_probe_fails_on_a_disk_that_cannot_fence() {
         (Unit { failed_paths: [1].into(), ..Unit::default() }, "cannot read"),
     ] {
         let disk = Disk::with(unit);
-        let error = disk.node(&[1], 11).probe().unwrap_err().to_string();
+        let error = disk.node(&[1], 11).renew(11).unwrap_err().to_string();
         assert!(error.contains(reason), "{error}");
         assert_eq!(disk.unit().reserved_by, None);
     }
-    assert!(matches!(Disk::default().node(&[], 11).probe(), Err(FenceError::Unusable { .. })));
+    assert!(matches!(Disk::default().node(&[], 11).renew(11), Err(FenceError::Unusable { .. })));
 }
 
 #[test]
@@ -85,7 +85,7 @@ fn a_failed_path_does_not_prevent_joining_fencing_or_leaving() {
     two.unregister().unwrap();
     assert_eq!(disk.writers(), [2], "the key of the failed path is removed too");
     disk.join(&[3, 4], 33);
-    one.fence(&target(33)).unwrap();
+    fence(&mut one, 33).unwrap();
     one.unregister().unwrap();
     assert!(disk.unit().registered.is_empty());
     assert_eq!(disk.writers(), [1, 2, 3, 4]);
@@ -99,7 +99,7 @@ fn a_member_registers_a_new_path_and_loses_it_when_fenced() {
     assert_eq!(two.unregistered_paths(), [1]);
     assert_eq!(two.restore(&[1], &[11], || true).unwrap(), Restored::Paths(1));
     assert_eq!(disk.writers(), [1, 3, 4]);
-    one.fence(&target(22)).unwrap();
+    fence(&mut one, 22).unwrap();
     assert_eq!(disk.writers(), [1]);
 }
 
@@ -163,6 +163,6 @@ fn gateways_with_separate_reservations_never_count_as_fencing() {
         } else {
             assert_refused(one.audit(&[member(11), member(22)]).unwrap_err());
         }
-        assert_refused(one.fence(&target(22)).unwrap_err());
+        assert_refused(fence(&mut one, 22).unwrap_err());
     }
 }

@@ -8,10 +8,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use cluster::area::descriptor::NodeDescriptor;
-use cluster::id::{Generation, NodeId, Nonce, SlotNo};
-use node::fence::reservation::{ReservationFence, Reservations};
-use node::fence::{FenceError, FenceMethod, Target};
+use cluster::times::Lease;
+use node::fence::FenceError;
+use node::fence::reservation::{Preempted, ReservationFence, Reservations};
 
 use crate::Report;
 
@@ -73,11 +72,13 @@ fn writer(path: &str, block_index: u64, keep_writing: &Arc<AtomicBool>) -> Write
     })
 }
 
-fn target(nonce: u64) -> Target {
-    Target {
-        node: NodeId { slot: SlotNo(1), generation: Generation(1), nonce: Nonce(nonce) },
-        descriptor: NodeDescriptor::default(),
+/// Fences `victim` as a node with the default lease does.
+fn fence(survivor: &mut ReservationFence<impl Reservations>, victim: u64) -> Result<(), FenceError> {
+    if survivor.preempt(victim)? == Preempted::Aborted {
+        return Ok(());
     }
+    std::thread::sleep(Duration::from_micros(Lease::DEFAULT.times().drain().0));
+    survivor.confirm(victim)
 }
 
 fn describe<T: std::fmt::Debug, E: std::error::Error>(result: &Result<T, E>) -> String {
@@ -91,7 +92,7 @@ fn describe<T: std::fmt::Debug, E: std::error::Error>(result: &Result<T, E>) -> 
 }
 
 pub(crate) fn check_unsupported<R: Reservations>(report: &mut Report, path: R) {
-    let outcome = ReservationFence::new(vec![path], ONE).probe();
+    let outcome = ReservationFence::new(vec![Box::new(path)], ONE).renew(ONE);
     report.check(
         "the probe says that there are none here",
         matches!(outcome, Err(FenceError::Unusable { .. })),
@@ -100,7 +101,7 @@ pub(crate) fn check_unsupported<R: Reservations>(report: &mut Report, path: R) {
 }
 
 pub(crate) fn check<R: Reservations>(report: &mut Report, open: impl Fn(&str) -> R, one: &str, two: &str) {
-    let node = |paths: &str, key| ReservationFence::new(paths.split(',').map(&open).collect(), key);
+    let node = |paths: &str, key| ReservationFence::new(paths.split(',').map(&open).map(Box::new).collect(), key);
     let first = |paths: &str| paths.split(',').next().expect("a path").to_owned();
     let (mut fence_one, mut fence_two) = (node(one, ONE), node(two, TWO));
     let mut watcher = open(&first(one));
@@ -112,11 +113,11 @@ pub(crate) fn check<R: Reservations>(report: &mut Report, open: impl Fn(&str) ->
         keys
     };
 
-    let outcome = fence_one.probe();
+    let outcome = fence_one.renew(ONE);
     report.check("the first node registers and reserves", outcome.is_ok(), describe(&outcome));
     let refused = data_two.write(9, 9);
     report.check("who is not registered cannot write", refused.is_err(), describe(&refused));
-    let outcome = fence_two.probe();
+    let outcome = fence_two.renew(TWO);
     report.check("the second node joins it", outcome.is_ok(), describe(&outcome));
     report.check("both keys are read back", keys() == [ONE, TWO], format!("{:x?}", keys()));
     let outcome = data_one.write(8, 1).and_then(|()| data_two.write(9, 1));
@@ -130,7 +131,7 @@ pub(crate) fn check<R: Reservations>(report: &mut Report, open: impl Fn(&str) ->
         std::thread::sleep(Duration::from_millis(50));
     }
     let start = Instant::now();
-    let outcome = fence_one.fence(&target(TWO));
+    let outcome = fence(&mut fence_one, TWO);
     let took = start.elapsed();
     let at_confirmation: Vec<u64> = (0..WRITERS).map(|block_index| data_one.read(block_index)).collect();
     report.check(
@@ -165,11 +166,11 @@ pub(crate) fn check<R: Reservations>(report: &mut Report, open: impl Fn(&str) ->
     let outcome = fence_two.is_in_force();
     report.check("the victim notices", matches!(outcome, Ok(false)), describe(&outcome));
 
-    let outcome = fence_one.fence(&target(TWO));
+    let outcome = fence(&mut fence_one, TWO);
     let is_in_force = fence_one.is_in_force();
     let is_harmless = matches!(is_in_force, Ok(true)) && keys() == [ONE] && data_one.write(8, 3).is_ok();
     report.check("fencing it once more does no harm", is_harmless, describe(&outcome));
-    let outcome = fence_two.fence(&target(ONE));
+    let outcome = fence(&mut fence_two, ONE);
     report.check("the victim cannot fence the survivor", outcome.is_err() && keys() == [ONE], describe(&outcome));
 
     let outcome = fence_two.renew(TWO_REJOINED);
@@ -180,12 +181,12 @@ pub(crate) fn check<R: Reservations>(report: &mut Report, open: impl Fn(&str) ->
     );
     let outcome = data_two.write(9, 3);
     report.check("and writes", outcome.is_ok(), describe(&outcome));
-    let late = fence_one.fence(&target(TWO));
+    let late = fence(&mut fence_one, TWO);
     report.check("a late fence of its former life does not hit it", data_two.write(9, 4).is_ok(), describe(&late));
 
     // The first node created the reservation, which must survive the fencing of that node.
     let start = Instant::now();
-    let outcome = fence_two.fence(&target(ONE));
+    let outcome = fence(&mut fence_two, ONE);
     let took = start.elapsed();
     report.check(
         "it fences who made the reservation",

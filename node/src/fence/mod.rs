@@ -1,8 +1,12 @@
 //! Fencing methods, which ensure that a victim can no longer write to the disk.
 //!
-//! Each method has a probe, which tests whether it works on this host, and a fence operation, which returns a fencing
-//! confirmation or the reason for its failure. Both block, so the engine's driver runs them on separate threads. The
-//! [engine](cluster::engine) chooses the method for each victim.
+//! All calls block, so the engine's driver runs them on separate threads. The [engine](cluster::engine) chooses the
+//! method for each victim.
+//!
+//! A method that succeeds gives a fencing confirmation: the victim can submit no further write. With a reservation, its
+//! earlier writes have been aborted or waited for. With other methods they may reach the disk within
+//! [`drain`](cluster::times::Times::drain), for which the engine waits. A method that fails may have fenced the victim
+//! nevertheless.
 
 pub mod agent;
 pub(crate) mod machine;
@@ -55,24 +59,4 @@ pub enum FenceError {
         #[source]
         source: std::io::Error,
     },
-}
-
-/// A fencing method that acts on the victim, as opposed to waiting for a timeout.
-pub trait FenceMethod {
-    /// The name of the method, for status and logs.
-    fn name(&self) -> &'static str;
-
-    /// Tests whether the method works on this host, without fencing any node.
-    ///
-    /// # Errors
-    /// The reason why it does not work.
-    fn probe(&mut self) -> Result<(), FenceError>;
-
-    /// Fences `target`. Success is a fencing confirmation: the victim can submit no further write. With a reservation,
-    /// its earlier writes have been aborted or waited for. With other methods they may reach the disk within
-    /// [`drain`](cluster::times::Times::drain), for which the engine waits.
-    ///
-    /// # Errors
-    /// The reason why the fencing is not confirmed. The victim may be fenced nevertheless.
-    fn fence(&mut self, target: &Target) -> Result<(), FenceError>;
 }

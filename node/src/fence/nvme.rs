@@ -292,7 +292,7 @@ mod tests {
     fn a_controller_with_only_the_short_report_and_plain_preempt_fences_with_a_drain() {
         use crate::fence::reservation::{Preempted, ReservationFence};
 
-        let mut fence = ReservationFence::new(vec![Nvme(Minimal { own: None, other: Some(22) })], 0);
+        let mut fence = ReservationFence::new(vec![Box::new(Nvme(Minimal { own: None, other: Some(22) }))], 0);
         fence.renew(11).unwrap();
         assert_eq!(fence.keys().unwrap(), [11, 22]);
         assert_eq!(fence.unregistered_paths(), [0_usize; 0]);

@@ -5,12 +5,10 @@
 //! nonce of the incarnation, so a late preempt never hits a victim's next incarnation.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
 
 use cluster::area::descriptor::{Fences, NodeDescriptor};
-use cluster::times::Lease;
 
-use super::{FenceError, FenceMethod, Target};
+use super::FenceError;
 
 const NAME: &str = "reservation";
 const NO_PATH: &str = "no working path to the disk";
@@ -69,9 +67,7 @@ pub trait Reservations {
     ///
     /// # Errors
     /// As above, or the path cannot tell.
-    fn has_key(&mut self, _key: u64) -> Result<bool, FenceError> {
-        Err(unusable("cannot verify the registration of a path"))
-    }
+    fn has_key(&mut self, key: u64) -> Result<bool, FenceError>;
 
     /// All registered keys, of all nodes and paths.
     ///
@@ -84,48 +80,6 @@ pub trait Reservations {
     /// # Errors
     /// As above.
     fn is_reserved(&mut self) -> Result<bool, FenceError>;
-}
-
-impl<R: Reservations + ?Sized> Reservations for Box<R> {
-    fn register(&mut self, key: u64) -> Result<(), FenceError> {
-        (**self).register(key)
-    }
-
-    fn unregister(&mut self, key: u64) -> Result<(), FenceError> {
-        (**self).unregister(key)
-    }
-
-    fn reserve(&mut self, key: u64) -> Result<(), FenceError> {
-        (**self).reserve(key)
-    }
-
-    fn preempt_and_abort(&mut self, key: u64, victim: u64) -> Result<(), FenceError> {
-        (**self).preempt_and_abort(key, victim)
-    }
-
-    fn preempt(&mut self, key: u64, victim: u64) -> Result<(), FenceError> {
-        (**self).preempt(key, victim)
-    }
-
-    fn can_preempt(&mut self, key: u64, unused: u64) -> Result<bool, FenceError> {
-        (**self).can_preempt(key, unused)
-    }
-
-    fn aborts_writes(&self) -> bool {
-        (**self).aborts_writes()
-    }
-
-    fn has_key(&mut self, key: u64) -> Result<bool, FenceError> {
-        (**self).has_key(key)
-    }
-
-    fn keys(&mut self) -> Result<Vec<u64>, FenceError> {
-        (**self).keys()
-    }
-
-    fn is_reserved(&mut self) -> Result<bool, FenceError> {
-        (**self).is_reserved()
-    }
 }
 
 /// The state of a victim's writes after its key is gone.
@@ -168,29 +122,21 @@ pub enum Audit {
 }
 
 /// Fencing over all paths of this node to the disk. Failed paths are tolerated while one works.
-pub struct ReservationFence<R> {
-    paths: Vec<R>,
+pub struct ReservationFence<R: ?Sized> {
+    paths: Vec<Box<R>>,
     key: u64,
     /// Keys that the disk has listed at some time. Only for these does absence mean that the owner cannot write.
     verified_keys: BTreeSet<u64>,
     /// Keys of this machine that the next registration removes from all paths.
     earlier: BTreeSet<u64>,
-    drain: Duration,
     /// A path has not shown a registration that was made through another one.
     has_separate_paths: bool,
 }
 
-impl<R: Reservations> ReservationFence<R> {
+impl<R: Reservations + ?Sized> ReservationFence<R> {
     /// Creates the method for a node whose nonce is `key`. Sends no command.
-    pub fn new(paths: Vec<R>, key: u64) -> Self {
-        let drain = Duration::from_micros(Lease::DEFAULT.times().drain().0);
-        Self { paths, key, verified_keys: BTreeSet::new(), earlier: BTreeSet::new(), drain, has_separate_paths: false }
-    }
-
-    /// Sets how long [`FenceMethod::fence`] waits for writes that the target did not abort.
-    #[must_use]
-    pub fn with_drain(self, drain: Duration) -> Self {
-        Self { drain, ..self }
+    pub fn new(paths: Vec<Box<R>>, key: u64) -> Self {
+        Self { paths, key, verified_keys: BTreeSet::new(), earlier: BTreeSet::new(), has_separate_paths: false }
     }
 
     /// The key that this node registered last.
@@ -200,7 +146,7 @@ impl<R: Reservations> ReservationFence<R> {
     }
 
     /// Replaces the paths, which may have disappeared and returned as other devices.
-    pub fn use_paths(&mut self, paths: Vec<R>) {
+    pub fn use_paths(&mut self, paths: Vec<Box<R>>) {
         self.paths = paths;
     }
 
@@ -223,7 +169,7 @@ impl<R: Reservations> ReservationFence<R> {
         // Without this type of reservation, a path's key may belong to other software.
         let listed: BTreeSet<u64> = if self.is_reserved()? { self.keys()? } else { Vec::new() }.into_iter().collect();
         let unknown: Vec<u64> = listed.into_iter().filter(|key| !kept.contains(key)).collect();
-        self.earlier.extend(self.paths.iter_mut().filter_map(|path| foreign_key(path, &unknown)));
+        self.earlier.extend(self.paths.iter_mut().filter_map(|path| foreign_key(path.as_mut(), &unknown)));
         self.earlier.extend(known.iter().filter(|key| !kept.contains(key)));
         Ok(())
     }
@@ -288,7 +234,7 @@ impl<R: Reservations> ReservationFence<R> {
         let admits = |path: &mut R| {
             matches!(path.is_reserved(), Ok(false)) || fenced.is_some_and(|key| lists_key(path, key) == Some(true))
         };
-        if self.paths.iter_mut().skip(1).any(admits) { Err(unusable(SEPARATE_PATHS)) } else { Ok(()) }
+        if self.paths.iter_mut().skip(1).map(Box::as_mut).any(admits) { Err(unusable(SEPARATE_PATHS)) } else { Ok(()) }
     }
 
     /// Creates the reservation if there is none, and reads it back.
@@ -360,7 +306,7 @@ impl<R: Reservations> ReservationFence<R> {
     /// nodes on other machines. The disk then sees both machines as one initiator, and registering would replace that
     /// key.
     pub fn shared_initiator(&mut self, peers: &[u64]) -> Option<u64> {
-        self.paths.iter_mut().find_map(|path| foreign_key(path, peers))
+        self.paths.iter_mut().find_map(|path| foreign_key(path.as_mut(), peers))
     }
 
     /// The indexes of the working paths that do not have this node's key.
@@ -392,10 +338,10 @@ impl<R: Reservations> ReservationFence<R> {
         }
         // Look for a path without the key first. The key can only disappear meanwhile, so a path that lists it
         // afterwards proves that the paths disagree.
-        let mut shows = |is_listed| self.paths.iter_mut().any(|path| lists_key(path, key) == Some(is_listed));
+        let mut shows = |is_listed| self.paths.iter_mut().any(|path| lists_key(path.as_mut(), key) == Some(is_listed));
         self.has_separate_paths |= shows(false) && shows(true);
         let chosen = self.paths.iter_mut().enumerate().filter(|(index, _)| paths.contains(index));
-        let mut chosen: Vec<&mut R> = chosen.map(|(_, path)| path).collect();
+        let mut chosen: Vec<&mut R> = chosen.map(|(_, path)| path.as_mut()).collect();
         for path in &mut chosen {
             if let Some(peer) = foreign_key(*path, peers) {
                 if path.keys()?.contains(&key) {
@@ -501,26 +447,6 @@ impl<R: Reservations> ReservationFence<R> {
     }
 }
 
-impl<R: Reservations> FenceMethod for ReservationFence<R> {
-    fn name(&self) -> &'static str {
-        NAME
-    }
-
-    /// Registers on every working path, reserves, and reads back.
-    fn probe(&mut self) -> Result<(), FenceError> {
-        self.renew(self.key)
-    }
-
-    fn fence(&mut self, target: &Target) -> Result<(), FenceError> {
-        let victim = target.node.nonce.0;
-        if self.preempt(victim)? == Preempted::Aborted {
-            return Ok(());
-        }
-        std::thread::sleep(self.drain);
-        self.confirm(victim)
-    }
-}
-
 /// The keys of those `nodes` whose machine has none of `keys`. A reservation would block their writes.
 #[must_use]
 pub(crate) fn without_registration(nodes: &[(u64, NodeDescriptor)], keys: &[u64]) -> Vec<u64> {
@@ -544,12 +470,12 @@ fn not_confirmed(reason: &str) -> FenceError {
 }
 
 /// Whether the path lists `key`; `None` if it does not work.
-fn lists_key(path: &mut impl Reservations, key: u64) -> Option<bool> {
+fn lists_key(path: &mut (impl Reservations + ?Sized), key: u64) -> Option<bool> {
     path.keys().ok().map(|keys| keys.contains(&key))
 }
 
 /// The key among `peers` with which the path is registered, if any.
-fn foreign_key(path: &mut impl Reservations, peers: &[u64]) -> Option<u64> {
+fn foreign_key(path: &mut (impl Reservations + ?Sized), peers: &[u64]) -> Option<u64> {
     let listed = path.keys().ok()?;
     let peers: Vec<u64> = peers.iter().copied().filter(|peer| listed.contains(peer)).collect();
     // The kernel logs each conflict, so the usual case is tested first.
@@ -560,13 +486,16 @@ fn foreign_key(path: &mut impl Reservations, peers: &[u64]) -> Option<u64> {
 }
 
 /// Runs `action` on every path. Succeeds if it succeeds on at least one.
-fn on_all_paths<R>(paths: &mut [R], action: impl FnMut(&mut R) -> Result<(), FenceError>) -> Result<(), FenceError> {
-    paths.iter_mut().map(action).reduce(Result::or).unwrap_or_else(|| Err(unusable(NO_PATH)))
+fn on_all_paths<R: ?Sized>(
+    paths: &mut [Box<R>],
+    action: impl FnMut(&mut R) -> Result<(), FenceError>,
+) -> Result<(), FenceError> {
+    paths.iter_mut().map(Box::as_mut).map(action).reduce(Result::or).unwrap_or_else(|| Err(unusable(NO_PATH)))
 }
 
 /// Runs `action` on one path after another until it succeeds.
-fn on_any_path<R, T>(
-    paths: &mut [R],
+fn on_any_path<R: ?Sized, T>(
+    paths: &mut [Box<R>],
     mut action: impl FnMut(&mut R) -> Result<T, FenceError>,
 ) -> Result<T, FenceError> {
     let mut result = Err(unusable(NO_PATH));

@@ -16,7 +16,7 @@ use support::proc::{self, Stat};
 use support::process::ProcessHandle;
 
 use super::machine::MachineId;
-use super::{FenceError, FenceMethod, Target};
+use super::{FenceError, Target};
 
 const NAME: &str = "same host";
 
@@ -69,15 +69,11 @@ fn start_time(pid: u32) -> io::Result<u64> {
 }
 
 impl SameHostFence {
-    /// Returns a descriptor that becomes readable when the process exits; `None` if it is already gone.
+    /// Returns a handle that becomes readable when the process exits; `None` if it is already gone.
     ///
     /// # Errors
     /// This process cannot identify it ([`FenceError::Unusable`]) or cannot inspect it.
-    pub(crate) fn open(&self, host: &HostProcess) -> Result<Option<rustix::fd::OwnedFd>, FenceError> {
-        Ok(self.process(host)?.map(Into::into))
-    }
-
-    fn process(&self, host: &HostProcess) -> Result<Option<ProcessHandle>, FenceError> {
+    pub(crate) fn open(&self, host: &HostProcess) -> Result<Option<ProcessHandle>, FenceError> {
         let failed = |doing| move |source: io::Error| FenceError::Io { method: NAME, doing, source };
         let refuse = |reason: &str| FenceError::Unusable { method: NAME, reason: reason.to_owned() };
         if !self.own.same_boot(host) {
@@ -111,39 +107,17 @@ impl SameHostFence {
     /// # Errors
     /// This process cannot identify it ([`FenceError::Unusable`]) or cannot inspect it.
     pub fn has_exited(&self, host: &HostProcess) -> Result<bool, FenceError> {
-        match self.process(host)? {
+        match self.open(host)? {
             None => Ok(true),
             Some(process) => wait(&process, Duration::ZERO),
         }
     }
-}
 
-/// Whether two `exe` links name the same program. The kernel appends " (deleted)" once an upgrade has replaced the
-/// file.
-fn is_same_program(one: &Path, other: &Path) -> bool {
-    let name = |path: &Path| {
-        let bytes = path.as_os_str().as_bytes();
-        bytes.strip_suffix(b" (deleted)").unwrap_or(bytes).to_vec()
-    };
-    name(one) == name(other)
-}
-
-fn is_gone(error: &io::Error) -> bool {
-    error.kind() == io::ErrorKind::NotFound || error.raw_os_error() == Some(libc::ESRCH)
-}
-
-/// Whether the process exits within `timeout`.
-fn wait(process: &ProcessHandle, timeout: Duration) -> Result<bool, FenceError> {
-    let failed = |source| FenceError::Io { method: NAME, doing: "cannot wait for the victim to exit", source };
-    process.wait(Some(timeout)).map_err(failed)
-}
-
-impl FenceMethod for SameHostFence {
-    fn name(&self) -> &'static str {
-        NAME
-    }
-
-    fn probe(&mut self) -> Result<(), FenceError> {
+    /// Tests whether the method works on this host.
+    ///
+    /// # Errors
+    /// The reason why it does not.
+    pub fn probe(&self) -> Result<(), FenceError> {
         let unusable = |reason: &str| Err(FenceError::Unusable { method: NAME, reason: reason.to_owned() });
         if self.own.boot == [0; 16] || self.own.machine == [0; 16] {
             return unusable("this host has no machine ID or no boot ID");
@@ -154,9 +128,13 @@ impl FenceMethod for SameHostFence {
         Ok(())
     }
 
-    fn fence(&mut self, target: &Target) -> Result<(), FenceError> {
+    /// Kills the process of `target`, and waits for its exit.
+    ///
+    /// # Errors
+    /// The exit is not confirmed.
+    pub fn fence(&self, target: &Target) -> Result<(), FenceError> {
         let host = &target.descriptor.host;
-        let Some(process) = self.process(host)? else { return Ok(()) };
+        let Some(process) = self.open(host)? else { return Ok(()) };
         if wait(&process, Duration::ZERO)? {
             return Ok(());
         }
@@ -183,4 +161,24 @@ impl FenceMethod for SameHostFence {
         let reason = "the victim was killed but has not exited; it is probably blocked in disk I/O".to_owned();
         Err(FenceError::NotConfirmed { method: NAME, reason })
     }
+}
+
+/// Whether two `exe` links name the same program. The kernel appends " (deleted)" once an upgrade has replaced the
+/// file.
+fn is_same_program(one: &Path, other: &Path) -> bool {
+    let name = |path: &Path| {
+        let bytes = path.as_os_str().as_bytes();
+        bytes.strip_suffix(b" (deleted)").unwrap_or(bytes).to_vec()
+    };
+    name(one) == name(other)
+}
+
+fn is_gone(error: &io::Error) -> bool {
+    error.kind() == io::ErrorKind::NotFound || error.raw_os_error() == Some(libc::ESRCH)
+}
+
+/// Whether the process exits within `timeout`.
+fn wait(process: &ProcessHandle, timeout: Duration) -> Result<bool, FenceError> {
+    let failed = |source| FenceError::Io { method: NAME, doing: "cannot wait for the victim to exit", source };
+    process.wait(Some(timeout)).map_err(failed)
 }

@@ -6,13 +6,11 @@ use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Write};
 use std::rc::Rc;
-use std::time::Duration;
 
 use cluster::area::descriptor::{Fences, HostProcess, NodeDescriptor};
-use cluster::id::{Generation, NodeId, Nonce, SlotNo};
-use node::fence::reservation::ReservationFence;
+use node::fence::FenceError;
+use node::fence::reservation::{Preempted, ReservationFence};
 use node::fence::scsi::{Carrier, Refused, Scsi};
-use node::fence::{FenceMethod, Target};
 
 pub const PREEMPT: u8 = 4;
 pub const PREEMPT_AND_ABORT: u8 = 5;
@@ -168,17 +166,18 @@ impl Disk {
         self.0.borrow_mut()
     }
 
-    pub fn paths(&self, numbers: &[u32]) -> Vec<Scsi<Nexus>> {
-        numbers.iter().map(|number| Scsi(Nexus { unit: Rc::clone(&self.0), number: *number })).collect()
+    #[allow(clippy::vec_box)] // The type that `ReservationFence` takes.
+    pub fn paths(&self, numbers: &[u32]) -> Vec<Box<Scsi<Nexus>>> {
+        numbers.iter().map(|number| Box::new(Scsi(Nexus { unit: Rc::clone(&self.0), number: *number }))).collect()
     }
 
     pub fn node(&self, paths: &[u32], key: u64) -> Fence {
-        ReservationFence::new(self.paths(paths), key).with_drain(Duration::ZERO)
+        ReservationFence::new(self.paths(paths), key)
     }
 
     pub fn join(&self, paths: &[u32], key: u64) -> Fence {
         let mut fence = self.node(paths, key);
-        fence.probe().unwrap();
+        fence.renew(key).unwrap();
         fence
     }
 
@@ -194,10 +193,11 @@ impl Disk {
     }
 }
 
-pub fn target(key: u64) -> Target {
-    Target {
-        node: NodeId { slot: SlotNo(1), generation: Generation(1), nonce: Nonce(key) },
-        descriptor: NodeDescriptor::default(),
+/// Fences `victim` as a node does, but without the wait: this target has no write in flight.
+pub fn fence(survivor: &mut Fence, victim: u64) -> Result<(), FenceError> {
+    match survivor.preempt(victim)? {
+        Preempted::Aborted => Ok(()),
+        Preempted::Draining => survivor.confirm(victim),
     }
 }
 

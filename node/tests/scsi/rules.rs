@@ -1,15 +1,13 @@
 //! Scenarios for the safety rules of reservations. Each panics if its rule is broken.
 
-use std::time::{Duration, Instant};
-
 use cluster::area::descriptor::{Fences, NodeDescriptor};
+use node::fence::FenceError;
 use node::fence::reservation::{Audit, Preempted, Restored};
-use node::fence::{FenceError, FenceMethod};
 
-use super::{Disk, member, target};
+use super::{Disk, fence, member};
 
 pub const ALL: [(&str, fn()); 7] = [
-    ("accepted writes", fencing_waits_for_accepted_writes_and_does_not_reset),
+    ("accepted writes", fencing_waits_for_accepted_writes),
     ("a reservation lost during the drain", a_reservation_that_is_lost_during_the_drain_confirms_nothing),
     ("a missing key", a_missing_key_confirms_fencing_only_if_it_was_verified),
     ("the key of a failed path", the_previous_key_of_a_failed_path_does_not_survive_fencing),
@@ -18,12 +16,11 @@ pub const ALL: [(&str, fn()); 7] = [
     ("a lost reservation", a_lost_reservation_is_renewed_once_all_members_have_registered_again),
 ];
 
-fn fencing_waits_for_accepted_writes_and_does_not_reset() {
-    let (disk, drain) = (Disk::default(), Duration::from_millis(30));
-    let (mut one, _two) = (disk.join(&[1], 11).with_drain(drain), disk.join(&[2], 22));
-    let started = Instant::now();
-    one.fence(&target(22)).unwrap();
-    assert!(started.elapsed() >= drain);
+fn fencing_waits_for_accepted_writes() {
+    let disk = Disk::default();
+    let (mut one, _two) = (disk.join(&[1], 11), disk.join(&[2], 22));
+    assert_eq!(one.preempt(22).unwrap(), Preempted::Draining);
+    one.confirm(22).unwrap();
 }
 
 fn a_reservation_that_is_lost_during_the_drain_confirms_nothing() {
@@ -37,7 +34,7 @@ fn a_reservation_that_is_lost_during_the_drain_confirms_nothing() {
 fn a_missing_key_confirms_fencing_only_if_it_was_verified() {
     let disk = Disk::default();
     let (mut one, _two, mut three) = (disk.join(&[1], 11), disk.join(&[2], 22), disk.join(&[3], 33));
-    one.fence(&target(22)).unwrap();
+    fence(&mut one, 22).unwrap();
     assert_eq!(three.preempt(22).unwrap(), Preempted::Draining, "another survivor was faster");
     assert!(matches!(disk.join(&[4], 44).preempt(22), Err(FenceError::NotConfirmed { .. })));
     three.retain_verified(|key| *key != 22);
@@ -50,14 +47,14 @@ fn the_previous_key_of_a_failed_path_does_not_survive_fencing() {
     disk.unit().failed_paths = [3].into();
     two.renew(33).unwrap();
     assert_eq!(disk.writers(), [1, 4]);
-    one.fence(&target(33)).unwrap();
+    fence(&mut one, 33).unwrap();
     assert_eq!(disk.writers(), [1]);
 }
 
 fn a_fenced_node_does_not_register_again() {
     let disk = Disk::default();
     let (mut one, mut two) = (disk.join(&[1], 11), disk.join(&[3, 4], 22));
-    one.fence(&target(22)).unwrap();
+    fence(&mut one, 22).unwrap();
     assert_eq!(two.restore(&[0, 1], &[11], || true).unwrap(), Restored::Fenced);
     assert_eq!(disk.writers(), [1]);
     disk.restart_without_keys();
@@ -77,7 +74,7 @@ fn a_node_that_is_fenced_while_it_registers_a_path_unregisters_or_reports_it() {
                 disk.unit().failed_paths.extend(path_fails.then_some(4));
                 return false;
             }
-            one.fence(&target(22)).is_ok()
+            fence(&mut one, 22).is_ok()
         };
         assert_eq!(two.restore(&[1], &[11], is_member).unwrap(), expected);
         assert_eq!(disk.writers().contains(&4), path_fails);
@@ -92,7 +89,7 @@ fn a_lost_reservation_is_renewed_once_all_members_have_registered_again() {
     assert_eq!(one.audit(&members).unwrap(), Audit::KeysLost);
     assert_eq!(one.restore(&[0], &[22], || true).unwrap(), Restored::Paths(1));
     assert_eq!(one.audit(&members).unwrap(), Audit::Unreserved(vec![22]));
-    assert!(one.fence(&target(22)).is_err());
+    assert!(fence(&mut one, 22).is_err());
     assert_eq!(two.restore(&[0], &[11], || true).unwrap(), Restored::Paths(1));
     // A same-host peer writes with its host's registration.
     let peer = (12, NodeDescriptor { fences: Fences::default(), ..member(11).1 });

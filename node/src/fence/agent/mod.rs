@@ -14,9 +14,9 @@ use std::time::Duration;
 
 use process::ActionOutput;
 
-use super::{FenceError, FenceMethod, Target};
-pub use set::AgentSet;
-pub(crate) use set::{AgentRejection, CheckedAgents, Options};
+use super::FenceError;
+pub use set::{AgentRejection, AgentSet};
+pub(crate) use set::{CheckedAgents, Options};
 
 const NAME: &str = "fence agent";
 /// The exit status of the action `status` when the machine is off.
@@ -43,12 +43,8 @@ impl std::fmt::Debug for AgentFence {
 }
 
 impl AgentFence {
-    /// The agent's name for the machine of `target`.
-    fn plug_of(&self, target: &Target) -> String {
-        self.plug_named(&target.descriptor.name)
-    }
-
-    fn plug_named(&self, name: &str) -> String {
+    /// The agent's name for the machine of the node with this name.
+    fn plug_of(&self, name: &str) -> String {
         self.plugs.iter().find(|(node, _)| node == name).map_or(name, |(_, plug)| plug).to_owned()
     }
 
@@ -57,18 +53,34 @@ impl AgentFence {
     ///
     /// # Errors
     /// The agent failed.
-    pub fn switch_on(&self, target: &Target) -> Result<(), FenceError> {
-        self.expect_success("on", Some(&self.plug_of(target))).map(drop)
+    pub fn switch_on(&self, node: &str) -> Result<(), FenceError> {
+        self.expect_success("on", node).map(drop)
     }
 
     /// Runs the action `off`. Returns whether the agent's output shows that the machine had been on, in the wording of
-    /// fence-agents.
-    fn switch_off(&self, target: &Target) -> Result<bool, FenceError> {
-        Ok(self.expect_success("off", Some(&self.plug_of(target)))?.trim_ascii() == b"Success: Powered OFF")
+    /// fence-agents. [`Self::verify_off`] must follow, because the success of `off` alone is not trusted.
+    ///
+    /// # Errors
+    /// The agent failed.
+    pub fn switch_off(&self, node: &str) -> Result<bool, FenceError> {
+        Ok(self.expect_success("off", node)?.trim_ascii() == b"Success: Powered OFF")
     }
 
-    fn verify_off(&self, target: &Target) -> Result<(), FenceError> {
-        let status = self.run("status", Some(&self.plug_of(target)))?;
+    /// Whether the machine is on; `None` if the agent fails. A saved or suspended guest counts as off.
+    pub(crate) fn is_on(&self, node: &str) -> Option<bool> {
+        match self.run("status", Some(&self.plug_of(node))).ok()?.status.code()? {
+            0 => Some(true),
+            STATUS_OFF => Some(false),
+            _ => None,
+        }
+    }
+
+    /// Verifies that the machine is off.
+    ///
+    /// # Errors
+    /// The agent does not report that.
+    pub fn verify_off(&self, node: &str) -> Result<(), FenceError> {
+        let status = self.run("status", Some(&self.plug_of(node)))?;
         if status.status.code() == Some(STATUS_OFF) {
             return Ok(());
         }
@@ -78,8 +90,20 @@ impl AgentFence {
         })
     }
 
-    fn expect_success(&self, action: &str, plug: Option<&str>) -> Result<Vec<u8>, FenceError> {
-        let finished = self.run(action, plug)?;
+    /// Runs the action `monitor`.
+    ///
+    /// # Errors
+    /// The agent failed.
+    pub fn probe(&self) -> Result<(), FenceError> {
+        let monitor = self.run("monitor", None)?;
+        if monitor.status.success() {
+            return Ok(());
+        }
+        Err(FenceError::Unusable { method: NAME, reason: format!("action 'monitor' failed {monitor}") })
+    }
+
+    fn expect_success(&self, action: &str, node: &str) -> Result<Vec<u8>, FenceError> {
+        let finished = self.run(action, Some(&self.plug_of(node)))?;
         if finished.status.success() {
             return Ok(finished.stdout);
         }
@@ -98,25 +122,5 @@ impl AgentFence {
             input.push_str(&format!("{name}={value}\n"));
         }
         process::run(self, action, input.as_bytes())
-    }
-}
-
-impl FenceMethod for AgentFence {
-    fn name(&self) -> &'static str {
-        NAME
-    }
-
-    fn probe(&mut self) -> Result<(), FenceError> {
-        let monitor = self.run("monitor", None)?;
-        if monitor.status.success() {
-            return Ok(());
-        }
-        Err(FenceError::Unusable { method: NAME, reason: format!("action 'monitor' failed {monitor}") })
-    }
-
-    /// Powers the machine off and then queries its status, because the success of `off` alone is not trusted.
-    fn fence(&mut self, target: &Target) -> Result<(), FenceError> {
-        self.switch_off(target)?;
-        self.verify_off(target)
     }
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use super::known::AgentNames;
 use super::metadata::{Metadata, canonical};
-use super::{AgentFence, FenceError, FenceMethod, NAME, STATUS_OFF, Target, process};
+use super::{AgentFence, FenceError, NAME, STATUS_OFF, process};
 
 /// Names and values of agent options.
 pub(crate) type Options = Vec<(String, String)>;
@@ -35,27 +35,14 @@ impl std::fmt::Debug for AgentSet {
 }
 
 /// Why an [`AgentSet`] has failed its checks.
-#[derive(Debug)]
-pub(crate) enum AgentRejection {
+#[derive(Debug, thiserror::Error)]
+pub enum AgentRejection {
     /// The agent reports a running machine as off. Releases up to 0.3.0 accepted it.
+    #[error(transparent)]
     Ineffective(FenceError),
     /// The program is missing or unsuitable in another way, or the options are wrong.
-    Invalid(FenceError),
-}
-
-impl From<FenceError> for AgentRejection {
-    fn from(error: FenceError) -> Self {
-        Self::Invalid(error)
-    }
-}
-
-impl AgentRejection {
-    /// The reason.
-    #[must_use]
-    pub(crate) fn into_error(self) -> FenceError {
-        let (Self::Ineffective(error) | Self::Invalid(error)) = self;
-        error
-    }
+    #[error(transparent)]
+    Invalid(#[from] FenceError),
 }
 
 fn unusable(reason: String) -> FenceError {
@@ -71,15 +58,7 @@ impl AgentSet {
     ///
     /// # Errors
     /// The program is missing or unsuitable, or the options do not tell the machines apart.
-    pub fn check(&self) -> Result<CheckedAgents, FenceError> {
-        self.examine().map_err(AgentRejection::into_error)
-    }
-
-    /// As [`Self::check`], with an error that distinguishes an ineffective agent from an invalid configuration.
-    ///
-    /// # Errors
-    /// As [`Self::check`].
-    pub(crate) fn examine(&self) -> Result<CheckedAgents, AgentRejection> {
+    pub fn check(&self) -> Result<CheckedAgents, AgentRejection> {
         let mut set = self.clone();
         set.common.program = process::locate(Path::new(&self.common.program)).map_err(unusable)?.into();
         let query = AgentFence { options: Vec::new(), timeout: METADATA_TIMEOUT, ..set.common.clone() };
@@ -168,8 +147,7 @@ impl AgentSet {
     /// The agent with the options of `node`, and that node's plug.
     fn of_node(&self, node: &str) -> (AgentFence, String) {
         let mut agent = self.common.clone();
-        let mapped = agent.plugs.iter().find(|(name, _)| name == node);
-        let mut plug = mapped.map_or(node, |(_, plug)| plug).to_owned();
+        let mut plug = agent.plug_of(node);
         for (name, value) in self.nodes.get(node).into_iter().flatten() {
             if is_plug(name) {
                 plug.clone_from(value);
@@ -212,59 +190,15 @@ impl CheckedAgents {
         if self.set.nodes.is_empty() { is_plain } else { self.set.nodes.contains_key(node) }
     }
 
-    fn of_target(&self, target: &Target) -> Result<AgentFence, FenceError> {
-        self.of_name(&target.descriptor.name)
-    }
-
-    fn of_name(&self, node: &str) -> Result<AgentFence, FenceError> {
+    /// The agent with the options for the node with this name.
+    ///
+    /// # Errors
+    /// The node is not configured.
+    pub fn for_node(&self, node: &str) -> Result<AgentFence, FenceError> {
         if !self.covers(node) {
             return Err(unusable(format!("the host's fencing file has no section for node {node}")));
         }
         Ok(self.set.of_node(node).0)
-    }
-
-    /// Powers off the machine of `target` and verifies that it is off.
-    ///
-    /// # Errors
-    /// The node is not configured, or the agent failed.
-    pub fn fence(&self, target: &Target) -> Result<(), FenceError> {
-        self.of_target(target)?.fence(target)
-    }
-
-    /// Whether the machine of `target` is on; `None` if the agent fails. A saved or suspended guest counts as off.
-    #[must_use]
-    pub(crate) fn is_on(&self, target: &Target) -> Option<bool> {
-        let agent = self.of_target(target).ok()?;
-        match agent.run("status", Some(&agent.plug_of(target))).ok()?.status.code()? {
-            0 => Some(true),
-            STATUS_OFF => Some(false),
-            _ => None,
-        }
-    }
-
-    /// The first step of [`Self::fence`]. Returns whether the agent says that the machine had been on.
-    ///
-    /// # Errors
-    /// As [`Self::fence`].
-    pub(crate) fn switch_off(&self, target: &Target) -> Result<bool, FenceError> {
-        self.of_target(target)?.switch_off(target)
-    }
-
-    /// The second step of [`Self::fence`].
-    ///
-    /// # Errors
-    /// The agent does not report the machine as off.
-    pub(crate) fn verify_off(&self, target: &Target) -> Result<(), FenceError> {
-        self.of_target(target)?.verify_off(target)
-    }
-
-    /// Powers on the machine of the node with this name.
-    ///
-    /// # Errors
-    /// The node is not configured, or the agent failed.
-    pub(crate) fn switch_on(&self, name: &str) -> Result<(), FenceError> {
-        let agent = self.of_name(name)?;
-        agent.expect_success("on", Some(&agent.plug_named(name))).map(drop)
     }
 
     /// Queries the power state of each configured node, concurrently, or runs `monitor` if there is none. `limit`

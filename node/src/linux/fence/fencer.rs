@@ -3,6 +3,7 @@
 
 use std::any::Any;
 use std::io;
+use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -214,7 +215,7 @@ async fn wait_for_daemon_exit(fencer: Arc<HostFencer>, host: HostProcess) -> io:
     let found = tokio::task::spawn_blocking(move || {
         // In this order: if the process is found afterwards, the notes do not belong to another process with its PID.
         let notes = Notes::of(host.pid);
-        let process = fencer.same_host.open(&host).map_err(io::Error::other)?;
+        let process = fencer.same_host.open(&host).map_err(io::Error::other)?.map(OwnedFd::from);
         let veto = || (!address_space::is_registered(&host)).then(Veto::impose);
         Ok::<_, io::Error>(process.map(|process| (process, notes, veto())))
     });

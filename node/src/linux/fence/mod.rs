@@ -43,7 +43,7 @@ use parking_lot::Mutex;
 
 use crate::fence::agent::CheckedAgents;
 use crate::fence::same_host::SameHostFence;
-use crate::fence::{FenceError, FenceMethod, Target};
+use crate::fence::{FenceError, Target};
 use crate::linux::in_flight::Notes;
 pub use crate::runtime::platform::FenceMethodStatus;
 use attempts::FailedAttempts;
@@ -64,8 +64,8 @@ fn unusable(method: &'static str, reason: impl Into<String>) -> FenceError {
 }
 
 /// Formats an error with its cause.
-fn describe_error(error: &FenceError) -> String {
-    std::error::Error::source(error).map_or_else(|| error.to_string(), |source| format!("{error}: {source}"))
+fn describe_error(error: &impl std::error::Error) -> String {
+    error.source().map_or_else(|| error.to_string(), |source| format!("{error}: {source}"))
 }
 
 /// The part of a failure's description that stays the same when the failure repeats. That of an agent ends in
@@ -201,10 +201,8 @@ impl HostFencer {
     fn probe(&self, registered: Result<(), FenceError>) -> Input {
         let mut fences = Fences::default();
         let mut findings = Vec::new();
-        let probes = [
-            (RESERVATION, Fences::RESERVATION, registered),
-            (SAME_HOST, Fences::SAME_HOST, self.same_host.clone().probe()),
-        ];
+        let probes =
+            [(RESERVATION, Fences::RESERVATION, registered), (SAME_HOST, Fences::SAME_HOST, self.same_host.probe())];
         for (method, fence, result) in probes {
             if result.is_ok() {
                 fences = fences.with(fence);
@@ -237,7 +235,7 @@ impl HostFencer {
             return Err(unusable(SAME_HOST, reason));
         }
         let notes = Notes::of(host.pid);
-        self.same_host.clone().fence(target)?;
+        self.same_host.fence(target)?;
         notes.wait_for_guardian();
         Ok(())
     }

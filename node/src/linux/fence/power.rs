@@ -208,9 +208,9 @@ impl FencingMember {
     fn run_agent(&self, agent: &CheckedAgents, target: &Target, turn: Option<&File>) -> Result<(), FenceError> {
         let began = Instant::now();
         let before = turn.map_or(Progress::Untouched, Progress::read);
-        let is_on = agent.is_on(target);
-        let (boot, name) = (target.descriptor.host.boot, target.descriptor.name.clone());
-        let mut cycle = PowerCycle { boot, name, took: AGENT_WAIT_MAX };
+        let (boot, name) = (target.descriptor.host.boot, &target.descriptor.name);
+        let is_on = agent.for_node(name).ok().and_then(|agent| agent.is_on(name));
+        let mut cycle = PowerCycle { boot, name: name.clone(), took: AGENT_WAIT_MAX };
         let mut awaits_power_on =
             before == Progress::AwaitsPowerOn || PowerCycle::all().iter().any(|it| it.boot == boot);
         let mut verified = Ok(());
@@ -223,7 +223,7 @@ impl FencingMember {
                 // This daemon may be killed during the action, and the next one would find the machine off.
                 cycle.save();
             }
-            let was_on = match agent.switch_off(target) {
+            let was_on = match agent.for_node(name).and_then(|agent| agent.switch_off(name)) {
                 Err(error) if !awaits_power_on => {
                     cycle.remove();
                     return Err(error);
@@ -233,7 +233,7 @@ impl FencingMember {
             // The machine may be powered on between the two actions, so both results count.
             awaits_power_on |= was_on || is_on == Some(true);
             if awaits_power_on { Progress::AwaitsPowerOn } else { Progress::Done }.write(turn);
-            verified = agent.verify_off(target);
+            verified = agent.for_node(name).and_then(|agent| agent.verify_off(name));
         }
         if awaits_power_on {
             cycle.took = began.elapsed();
@@ -303,7 +303,7 @@ impl FencingMember {
         }
         for attempt in 1..=POWER_ON_ATTEMPTS {
             let (agent, name) = (agent.clone(), cycle.name.clone());
-            match tokio::task::spawn_blocking(move || agent.switch_on(&name)).await {
+            match tokio::task::spawn_blocking(move || agent.for_node(&name)?.switch_on(&name)).await {
                 Ok(Ok(())) => Progress::Done.write(turn.as_ref()),
                 Ok(Err(error)) if attempt == POWER_ON_ATTEMPTS => {
                     let (node, error) = (&cycle.name, describe_error(&error));

@@ -71,7 +71,7 @@ impl PathSource for KernelPaths {
 
 /// A disk that may support reservations. This node is the one of its machine that registers there.
 pub(super) struct DiskRegistration {
-    pub(super) fence: ReservationFence<PathToDisk>,
+    pub(super) fence: ReservationFence<dyn Reservations + Send>,
     source: Box<dyn PathSource>,
     /// The paths of `fence`, in its order.
     open: Vec<PathId>,

@@ -114,14 +114,14 @@ impl FenceSetup {
         match &choice {
             Choice::Off | Choice::Missing(_) => (self.agent, self.agent_probe) = (None, None),
             Choice::Invalid(_) => {}
-            Choice::Chosen(set) => match set.examine() {
+            Choice::Chosen(set) => match set.check() {
                 Ok(agent) => {
                     self.agent_probe = (check == AgentCheck::Full).then(|| AgentProbe::of(&agent, FIRST_PROBE_TIMEOUT));
                     self.agent = Some(Arc::new(agent));
                 }
                 Err(refusal) => {
                     let fails_mount = !matches!(refusal, AgentRejection::Ineffective(_));
-                    let reason = describe_error(&refusal.into_error());
+                    let reason = describe_error(&refusal);
                     self.agent_refusal = Some(AgentRefusal { at: Instant::now(), reason, fails_mount });
                 }
             },
