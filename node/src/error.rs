@@ -136,11 +136,6 @@ fn used_by(nodes: &str, remedy: &str) -> String {
 }
 
 impl MountError {
-    /// A failure with this message.
-    pub const fn failed(message: String) -> Self {
-        Self::Failed(message)
-    }
-
     /// Returns a function for `map_err` that wraps the error of the named operation.
     pub fn system(operation: &'static str) -> impl FnOnce(io::Error) -> Self {
         move |source| Self::System { doing: operation, source }

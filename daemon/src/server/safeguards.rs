@@ -73,7 +73,7 @@ impl<'a> Safeguards<'a> {
             tracing::error!(mount_point = %target, %error, "{failure}; the mount continues. {remedy}");
         } else {
             let message = format!("cannot mount on {target}: {failure}: {error}, so {consequence}. {remedy}");
-            self.refusal.get_or_insert(MountError::failed(message));
+            self.refusal.get_or_insert(MountError::Failed(message));
         }
     }
 }

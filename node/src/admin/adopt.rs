@@ -56,8 +56,8 @@ pub fn adopt(path: &Path) -> Result<bool, MountError> {
     // Opening verifies that no node has the volume mounted, and recovers it after a crash.
     let volume = Offline::open(path, Access::Change, quota::QuotaMode::Account)?;
     let new_area = if presence == AreaPresence::Absent {
-        block::private::restrict_image(path).map_err(|error| MountError::failed(error.to_string()))?;
-        let layout = Layout::of_volume(volume.size_bytes()).ok_or(MountError::Area(AreaError::TooSmall))?;
+        block::private::restrict_image(path).map_err(|error| MountError::Failed(error.to_string()))?;
+        let layout = Layout::of_volume(volume.size_bytes).ok_or(MountError::Area(AreaError::TooSmall))?;
         let make = async |fs: &Fs| {
             // An interrupted attempt may have left the file behind.
             if !remove_file(fs).await? {

@@ -34,7 +34,8 @@ pub struct Offline {
     runtime: Runtime,
     fs: Arc<Fs>,
     device: PathBuf,
-    size_bytes: u64,
+    /// The size of the device.
+    pub(super) size_bytes: u64,
     /// Whether the filesystem has yet to be unmounted.
     is_open: bool,
     membership: Option<ClusterNode>,
@@ -70,12 +71,6 @@ impl Offline {
                 Err(not_mounted(path, error))
             }
         }
-    }
-
-    /// Size of the device, in bytes.
-    #[must_use]
-    pub(crate) const fn size_bytes(&self) -> u64 {
-        self.size_bytes
     }
 
     /// Carries out one operation.
@@ -119,8 +114,7 @@ fn leave(runtime: &Runtime, membership: Option<ClusterNode>, clean: bool) {
 
 /// Excludes other processes and nodes from a device until it is dropped.
 pub struct ExclusiveDevice {
-    runtime: Runtime,
-    membership: Option<ClusterNode>,
+    exclusion: Exclusion,
     _claim: Claim,
 }
 
@@ -130,15 +124,9 @@ impl ExclusiveDevice {
     /// # Errors
     /// The volume has no cluster area, or the device cannot be written.
     pub fn rotate_key(&self, reset: bool) -> Result<(), MountError> {
-        let unusable = || MountError::failed("the device is read-only or has no cluster area".to_owned());
-        let nodes = self.membership.as_ref().ok_or_else(unusable)?.cluster_handle();
-        self.runtime.block_on(nodes.rotate_key(reset)).map_err(|refusal| MountError::failed(refusal.message))
-    }
-}
-
-impl Drop for ExclusiveDevice {
-    fn drop(&mut self) {
-        leave(&self.runtime, self.membership.take(), true);
+        let unusable = || MountError::Failed("the device is read-only or has no cluster area".to_owned());
+        let nodes = self.exclusion.member.as_ref().ok_or_else(unusable)?.cluster_handle();
+        self.exclusion.runtime.block_on(nodes.rotate_key(reset)).map_err(|refusal| MountError::Failed(refusal.message))
     }
 }
 
@@ -152,10 +140,10 @@ pub fn open_raw(path: &Path, access: Access) -> Result<(ExclusiveDevice, Arc<dyn
     let mut options = MountOptions { read_only: access == Access::Read, ..Default::default() };
     let membership = runtime.block_on(keep_out(&device, &Identity::at(path), &mut options, None))?;
     let device = membership.as_ref().map_or(device, ClusterNode::device);
-    Ok((ExclusiveDevice { runtime, membership, _claim: claim }, device))
+    Ok((ExclusiveDevice { exclusion: Exclusion { runtime, member: membership }, _claim: claim }, device))
 }
 
-/// Membership of the cluster for a repair. No node can mount the volume until this is dropped.
+/// Membership of the cluster in single-node mode. No node can mount the volume until this is dropped.
 pub struct Exclusion {
     runtime: Runtime,
     member: Option<ClusterNode>,

@@ -33,11 +33,7 @@ pub(crate) struct MembershipDatagram {
 }
 
 fn mac(key: &[u8; 32], body: &[u8]) -> [u8; MAC_BYTES] {
-    let mut mac = [0; MAC_BYTES];
-    for (to, from) in mac.iter_mut().zip(blake3::keyed_hash(key, body).as_bytes()) {
-        *to = *from;
-    }
-    mac
+    blake3::keyed_hash(key, body).as_bytes().first_chunk().copied().unwrap_or_default()
 }
 
 /// Builds an authenticated datagram of three numbers and a type.

@@ -83,22 +83,15 @@ pub enum Output {
 }
 
 /// A protocol violation in a peer's message.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidMessage {
     /// The message is malformed or of an unknown type.
+    #[error("unknown or malformed message")]
     Form,
     /// The fragments of a journal scan are out of sequence, or exceed the limits.
+    #[error("inconsistent fragments of a journal recovery report")]
     Parts,
     /// The lock manager has rejected the frame.
+    #[error("{0}")]
     Locks(dlm::Fault),
-}
-
-impl std::fmt::Display for InvalidMessage {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            Self::Form => f.write_str("unknown or malformed message"),
-            Self::Parts => f.write_str("inconsistent fragments of a journal recovery report"),
-            Self::Locks(fault) => fault.fmt(f),
-        }
-    }
 }

@@ -30,10 +30,8 @@ use std::net::SocketAddrV6;
 
 use cluster::engine::Engine;
 use cluster::engine::io as membership;
-use cluster::engine::stall::StallProbe;
-use cluster::engine::steady::SteadyRead;
 use cluster::epoch::Epoch;
-use cluster::id::{Nonce, Tick};
+use cluster::id::Tick;
 use dlm::wire::Payload;
 use dlm::{EpochRecord, Lockspace, Misuse, NodeId, Reclaiming};
 
@@ -124,45 +122,10 @@ impl Node {
         self.handle(Input::Membership(membership::Input::Reclaimed(state == Reclaiming::Done)), now);
     }
 
-    /// See [`Engine::enable_steady_reads`].
-    pub(crate) const fn enable_steady_reads(&mut self) {
-        self.membership.enable_steady_reads();
-    }
-
-    /// See [`Engine::verify_continuity`].
-    pub(crate) fn verify_continuity(&mut self, inherited: Option<cluster::area::lineage::Mark>, is_writer: bool) {
-        self.membership.verify_continuity(inherited, is_writer);
-    }
-
     /// See [`Engine::check_for_revert`].
     pub(crate) fn check_for_revert(&mut self, node: cluster::id::NodeId, slot: &[u8], now: Tick) {
         self.membership.check_for_revert(node, slot);
         self.process_outputs(now);
-    }
-
-    /// See [`Engine::announce`].
-    pub(crate) const fn announce(&mut self, fences: cluster::area::descriptor::Fences, is_set: bool) {
-        self.membership.announce(fences, is_set);
-    }
-
-    /// See [`Engine::note_writes_stopped`].
-    pub(crate) const fn note_writes_stopped(&mut self) {
-        self.membership.note_writes_stopped();
-    }
-
-    /// See [`Engine::publish`].
-    pub(crate) fn publish(&mut self, addresses: Vec<SocketAddrV6>) {
-        self.membership.publish(addresses);
-    }
-
-    /// See [`Engine::poll_steady_read`].
-    pub(crate) const fn poll_steady_read(&mut self) -> Option<SteadyRead> {
-        self.membership.poll_steady_read()
-    }
-
-    /// See [`Engine::poll_probe`].
-    pub(crate) fn poll_probe(&mut self) -> Option<(Nonce, StallProbe)> {
-        self.membership.poll_probe()
     }
 
     /// Passes a local request to the lock manager: [`dlm::Input::Request`], `Create`, `Convert`, `Unlock`, `Cancel`,
@@ -204,13 +167,8 @@ impl Node {
         &self.membership
     }
 
-    /// Tells the event log which journal was replayed for `victim`. Call it before [`Input::Replayed`].
-    pub(crate) fn note_journal(&mut self, victim: cluster::id::NodeId, journal: u32) {
-        self.membership.note_journal(victim, journal);
-    }
-
-    /// The membership, for its event log and notices only: any other change would bypass the locks.
-    pub(crate) const fn recorder(&mut self) -> &mut Engine {
+    /// The membership, for calls that cause none of its outputs. Those would bypass the locks.
+    pub(crate) const fn membership_mut(&mut self) -> &mut Engine {
         &mut self.membership
     }
 

@@ -10,7 +10,6 @@ use support::progress;
 use crate::error::MountError;
 use crate::fence::machine::MachineId;
 use crate::fence::same_host::host_of;
-use crate::linux::clock::now;
 use crate::linux::twins::TwinWatch;
 use crate::runtime::member::{Member, Settings};
 
@@ -88,7 +87,7 @@ pub(super) async fn refuse_twins(watch: &TwinWatch, is_single_node: bool) -> Res
 }
 
 fn refusal(twins: &str) -> MountError {
-    MountError::failed(format!(
+    MountError::Failed(format!(
         "cannot join the cluster: node {twins} runs on another machine with the same machine ID as this host, as \
          after cloning a guest, so either could mistake the other for dead. On the clone, run: {NEW_ID}"
     ))
@@ -100,7 +99,7 @@ fn refusal(twins: &str) -> MountError {
 /// # Errors
 /// A member is a twin. If `is_successor`, that causes only a warning.
 pub(super) fn check_duplicates(member: &Member, is_successor: bool) -> Result<(), MountError> {
-    let (nodes, nonce) = member.inspect(|node| (node.membership().peer_statuses(now()), node.membership().nonce()));
+    let (nodes, nonce) = member.statuses();
     let Some(own) = nodes.iter().find(|node| node.node.nonce == nonce).map(|node| &node.descriptor) else {
         return Ok(());
     };

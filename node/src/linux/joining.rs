@@ -24,7 +24,7 @@ use super::disk_gone::SysfsEntry;
 use super::fence::reserve::{ConflictRetry, Reserver};
 use super::in_flight::NotedDevice;
 use super::layers::{DeviceStack, PrivateLayer};
-use super::{Identity, clock, clones, member, non_member, reverts, waiting};
+use super::{Identity, clones, member, non_member, reverts, waiting};
 use crate::error::{MountError, REPAIR_NODE_PREFIX};
 use crate::runtime::member::{Member, Settings};
 use crate::runtime::{ClusterNode, Frontend, JoinError, Terms};
@@ -152,11 +152,11 @@ async fn start(
     // A successor joins even beside a twin, because programs depend on the mount.
     if !is_successor {
         tokio::select! {
-            checked = clones::refuse_twins(fencer.reserver().twins(), settings.is_single_node) => checked?,
+            checked = clones::refuse_twins(&fencer.reserver.twins, settings.is_single_node) => checked?,
             () = identity.until_cancelled() => return Err(MountError::Interrupted),
         }
     }
-    retry.use_reserver(fencer.reserver());
+    retry.use_reserver(&fencer.reserver);
     let node = ClusterNode::start(device, settings, platform, terms);
     member::watch_handler(&node.member);
     node.member.use_keys(keys);
@@ -165,7 +165,7 @@ async fn start(
     if mode == Mode::Shared {
         tokio::spawn(addresses::follow(node.member.clone(), identity.addresses.is_empty()));
     }
-    Ok((node, Arc::clone(fencer.reserver())))
+    Ok((node, Arc::clone(&fencer.reserver)))
 }
 
 async fn settings(area: Area, identity: &Identity, mode: Mode) -> Settings {
@@ -207,7 +207,7 @@ async fn check_as_member(member: &Member, reserver: &Reserver, is_successor: boo
         // The area was replaced during the join, so later nodes would not see this one.
         Err(AreaError::Header(Flaw::Cluster | Flaw::Forged)) => {
             let message = "cannot join the cluster: another command has replaced the cluster area; try again";
-            return Err(MountError::failed(message.to_owned()));
+            return Err(MountError::Failed(message.to_owned()));
         }
         Err(error) => tracing::debug!(%error, "cannot read the cluster key again"),
     }
@@ -216,7 +216,7 @@ async fn check_as_member(member: &Member, reserver: &Reserver, is_successor: boo
 }
 
 fn check_flushes(reserver: &Reserver) -> Result<(), MountError> {
-    reserver.lost_flushes().map_or(Ok(()), |cause| Err(MountError::failed(format!("cannot join the cluster: {cause}"))))
+    reserver.lost_flushes().map_or(Ok(()), |cause| Err(MountError::Failed(format!("cannot join the cluster: {cause}"))))
 }
 
 /// Returns one handle for the filesystem and one for the cluster area, so that heartbeats do not queue behind data.
@@ -244,8 +244,7 @@ fn find_private_layer(device: &Path) -> bool {
 
 /// Fails if a member on another host has admitted this node in spite of a private layer, as 0.5.0 does.
 fn check_private_layers(member: &Member) -> Result<(), MountError> {
-    let (nodes, nonce) =
-        member.inspect(|node| (node.membership().peer_statuses(clock::now()), node.membership().nonce()));
+    let (nodes, nonce) = member.statuses();
     let Some(own) = nodes.iter().find(|node| node.node.nonce == nonce) else { return Ok(()) };
     let others = nodes.iter().filter(|peer| peer.is_reachable && own.descriptor.cannot_share_with(&peer.descriptor));
     let names: Vec<&str> = others.map(|peer| peer.descriptor.name.as_str()).collect();

@@ -94,10 +94,7 @@ impl DeviceStack {
     /// `None`: `device` is no block device.
     #[must_use]
     pub fn of(device: &Path) -> Option<Self> {
-        let number = std::fs::metadata(device).ok().filter(|file| file.file_type().is_block_device())?.rdev();
-        let major = rustix::fs::major(number);
-        let minor = rustix::fs::minor(number);
-        Some(Self::in_sysfs(Path::new(&format!("/sys/dev/block/{major}:{minor}"))))
+        Some(Self::in_sysfs(&sysfs_entry(device)?))
     }
 
     /// `top` is the sysfs directory of the volume's device. The disks below DRBD are left out, because they are meant
@@ -227,6 +224,12 @@ fn private_target(line: &str) -> Option<String> {
         return Some("dm-crypt with integrity".to_owned());
     }
     (!SHAREABLE_TARGETS.contains(&target)).then(|| format!("dm-{target}"))
+}
+
+/// The link in sysfs to the directory of `device`. `None`: it is no block device.
+pub(super) fn sysfs_entry(device: &Path) -> Option<PathBuf> {
+    let number = std::fs::metadata(device).ok().filter(|file| file.file_type().is_block_device())?.rdev();
+    Some(format!("/sys/dev/block/{}:{}", rustix::fs::major(number), rustix::fs::minor(number)).into())
 }
 
 fn lower_devices(device: &Path) -> impl Iterator<Item = PathBuf> {

@@ -60,19 +60,7 @@ impl Member {
     /// # Errors
     /// No socket is available, or this process cannot be identified.
     pub fn join(settings: Settings, client: Arc<dyn Client>) -> io::Result<Self> {
-        Self::join_fenced(settings, FencingOptions::default(), client)
-    }
-
-    /// As [`Member::join`], with given fencing options.
-    ///
-    /// # Errors
-    /// As [`Member::join`].
-    pub(crate) fn join_fenced(
-        settings: Settings,
-        fencing: FencingOptions,
-        client: Arc<dyn Client>,
-    ) -> io::Result<Self> {
-        let (platform, fencer) = platform(host_of(std::process::id())?, &settings, fencing, None)?;
+        let (platform, fencer) = platform(host_of(std::process::id())?, &settings, FencingOptions::default(), None)?;
         let member = Self::start(settings, platform, client);
         watch_handler(&member);
         fencer.maintain(&member);

@@ -114,7 +114,7 @@ pub(super) async fn no_reply_error(area: &Area, own_port: u16) -> MountError {
     if members.is_empty() {
         let message = "cannot join the cluster: no other node has the volume mounted, but the disk did not complete this \
                        node's heartbeats in time. Check the storage path (dmesg) and other load on the disk";
-        return MountError::failed(message.to_owned());
+        return MountError::Failed(message.to_owned());
     }
     let described = members.iter().map(|heartbeat| {
         let addresses: Vec<String> =
@@ -128,7 +128,7 @@ pub(super) async fn no_reply_error(area: &Area, own_port: u16) -> MountError {
         return MountError::OutOfReach { nodes };
     }
     let [firewalld, ufw] = crate::linux::ports::firewall_commands(ports.into_iter().chain([own_port]));
-    MountError::failed(format!(
+    MountError::Failed(format!(
         "cannot join the cluster: no network connection to {nodes}. Check the addresses (-o addr=IP), and open the \
          firewall on every node with '{firewalld}' or '{ufw}'"
     ))

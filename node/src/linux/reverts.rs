@@ -47,7 +47,7 @@ pub(super) async fn refuse_beside_original(area: &Area, own: HostProcess) -> Res
     // `Unusable` means that the process belongs to another machine. After any other error, it may be the original.
     let may_have_exited = |host| !matches!(processes.has_exited(host), Ok(false) | Err(FenceError::Unusable { .. }));
     if let Some(original) = advanced(&before, &after).find(|it| may_have_exited(&it.descriptor.host)) {
-        return Err(MountError::failed(format!(
+        return Err(MountError::Failed(format!(
             "cannot join the cluster: this machine is a clone of the running node {}, including its memory. Give it \
              its own machine ID and host name, and reboot it",
             original.descriptor.name

@@ -48,12 +48,8 @@ impl PendingGlimpses {
         reply.await.ok()?
     }
 
-    /// The peers that hold a glock. Empty if no reply arrives in time.
-    pub(super) async fn holders(&self, member: &Member, name: Name) -> Vec<dlm::NodeId> {
-        self.query_holders(member, name).await.unwrap_or_default()
-    }
-
-    async fn query_holders(&self, member: &Member, name: Name) -> Option<Vec<dlm::NodeId>> {
+    /// The peers that hold a glock. `None` if no reply arrives in time.
+    pub(super) async fn holders(&self, member: &Member, name: Name) -> Option<Vec<dlm::NodeId>> {
         let (sender, reply) = oneshot::channel();
         let name = bridge::resource(name);
         self.submit(member, ReplySender::Holders(sender), |glimpse| dlm::Input::WhoHolds { glimpse, name }).ok()?;
@@ -62,7 +58,7 @@ impl PendingGlimpses {
 
     /// The names of the peers that hold a glock. If no reply arrives in time, those of the unresponsive nodes.
     pub(super) async fn names_of_holders(&self, member: &Member, name: Name) -> Vec<String> {
-        let reply = self.query_holders(member, name).await;
+        let reply = self.holders(member, name).await;
         let (statuses, times) = member
             .inspect(|node| (node.membership().peer_statuses(member.now()), node.membership().epoch().lease.times()));
         // Without an answer, the request waits for a member that does not respond: the master or the directory node.

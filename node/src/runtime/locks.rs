@@ -185,7 +185,7 @@ impl ClusterLocks {
     /// The peers that hold a glock.
     pub(super) async fn holders(&self, name: Name) -> Vec<dlm::NodeId> {
         match self.member() {
-            Ok(member) => self.glimpses.holders(&member, name).await,
+            Ok(member) => self.glimpses.holders(&member, name).await.unwrap_or_default(),
             Err(_) => Vec::new(),
         }
     }
@@ -378,10 +378,11 @@ impl LockService for ClusterLocks {
             let flags = RequestFlags { try_only: !waits, alternate: None };
             let is_held = self.table.lock().held.contains_key(&name);
             if is_held {
-                match self.convert(name, mode, flags).await? {
-                    Ok(()) => return Ok(Grant::Converted),
-                    Err(_) => return Ok(Grant::Refused),
-                }
+                return Ok(if self.convert(name, mode, flags).await?.is_ok() {
+                    Grant::Converted
+                } else {
+                    Grant::Refused
+                });
             }
             let acquired = if mutant!(AcquiredAsConverted) { Grant::Converted } else { Grant::Acquired };
             Ok(if self.request(name, mode, flags).await?.is_ok() { acquired } else { Grant::Refused })

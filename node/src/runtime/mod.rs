@@ -226,16 +226,6 @@ impl ClusterNode {
         self.member.input(membership::Input::SetLease(lease));
     }
 
-    /// When this node must begin to stop its services; `Tick(0)` once it is not a member. It can also move backwards.
-    ///
-    /// It lasts only as long as the lease unless the node has given `membership::Input::RunsServices(true)` to
-    /// [`Member::input`]. Give that only while the node owns a service, because after a total failure it delays
-    /// a takeover by reservation.
-    #[must_use]
-    pub(crate) fn service_deadline(&self) -> watch::Receiver<Tick> {
-        self.member.service_deadline()
-    }
-
     /// Becomes true when the node has stopped and a new one should replace it, before any operation fails for that
     /// reason: after an eviction, the removal of the device, or a withdrawal that asks for a remount.
     #[must_use]

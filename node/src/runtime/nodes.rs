@@ -14,7 +14,6 @@ use futures_util::future::join_all;
 use rustix::io::Errno;
 
 use super::Core;
-use crate::engine::io::Input;
 use crate::runtime::member::Member;
 
 /// How long to wait for the journals of the nodes, before the last known ones are listed.
@@ -56,11 +55,9 @@ impl ClusterHandle {
 
     /// This node's name and ID; both are empty while it is not part of the membership.
     pub fn identity(&self) -> (String, String) {
-        self.member.inspect(|node| {
-            let mut statuses = node.membership().peer_statuses(self.member.now()).into_iter();
-            let own = statuses.find(|status| status.node.nonce == node.membership().nonce());
-            own.map(|own| (own.descriptor.name, own.node.to_string())).unwrap_or_default()
-        })
+        let (statuses, nonce) = self.member.statuses();
+        let own = statuses.into_iter().find(|status| status.node.nonce == nonce);
+        own.map(|own| (own.descriptor.name, own.node.to_string())).unwrap_or_default()
     }
 
     /// Whether this node may access the disk now.
@@ -255,10 +252,7 @@ impl ClusterHandle {
             return Err(error_reply(Errno::BUSY, message));
         }
         let node = dead.node;
-        self.member.handle_input(Input::Membership(membership::Input::ConfirmDead {
-            slot: node.slot,
-            generation: node.generation,
-        }));
+        self.member.input(membership::Input::ConfirmDead { slot: node.slot, generation: node.generation });
         let is_gone = async {
             let is_known = || {
                 self.member.inspect(|member| {

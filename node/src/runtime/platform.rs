@@ -120,9 +120,7 @@ pub trait StreamHandler: Send + Sync + 'static {
     /// Handles a change of a connection.
     fn event(&self, event: PeerEvent);
     /// Whether a new connection may carry its stream now.
-    fn admits_connections(&self) -> bool {
-        true
-    }
+    fn admits_connections(&self) -> bool;
 }
 
 /// A step that the fencer must complete before the member's client handles the next event.

@@ -59,7 +59,7 @@ impl ClusterNode {
         let manager = settings.map(|settings| {
             let node = Arc::clone(&node);
             let interlock = hooks.interlock.clone();
-            Manager::start(node, Arc::clone(locks), interlock, self.service_deadline(), settings)
+            Manager::start(node, Arc::clone(locks), interlock, self.member.service_deadline(), settings)
         });
         (Admin::new(node, Arc::clone(locks), manager.clone()), manager)
     }

@@ -130,7 +130,7 @@ impl<'a> CopyCheck<'a> {
         if let Some(durable) = durable
             && !durable.is_on(&**device, &area).await.map_err(unreadable)?
         {
-            return Err(MountError::failed(format!("{} {ROLLED_BACK}", path.display())));
+            return Err(MountError::Failed(format!("{} {ROLLED_BACK}", path.display())));
         }
         if !is_writable {
             return Ok(None);
@@ -151,7 +151,7 @@ impl<'a> CopyCheck<'a> {
             let own = path.to_owned();
             let copies = tokio::task::spawn_blocking(move || with_uuid(uuid, &own)).await;
             check.copies = copies.map_err(std::io::Error::other).flatten().map_err(|error| {
-                MountError::failed(format!(
+                MountError::Failed(format!(
                     "cannot mount {}: it may be an outdated copy of another device, and blkid cannot look for that: \
                      {error}. Install the blkid of util-linux",
                     path.display()
@@ -185,7 +185,7 @@ impl<'a> CopyCheck<'a> {
                     return Err(self.outdated(format_args!("{} has the same UUID and later changes", copy.display())));
                 }
                 Some(Relation::Diverged) => {
-                    return Err(MountError::failed(format!(
+                    return Err(MountError::Failed(format!(
                         "{} and {} have the same UUID, and each has changes that the other lacks. Decide which is the \
                          original; then {SEPARATE}",
                         self.path.display(),
@@ -198,7 +198,7 @@ impl<'a> CopyCheck<'a> {
     }
 
     fn outdated(&self, evidence: std::fmt::Arguments<'_>) -> MountError {
-        MountError::failed(format!(
+        MountError::Failed(format!(
             "{0} is an outdated copy: {evidence}. Mount that disk instead. To use this one beside it, mount it with \
              '-o single,ro', or first run: lunfs uuid {0} random --snapshot; lunfs label {0} NAME",
             self.path.display()

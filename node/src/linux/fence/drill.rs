@@ -196,8 +196,7 @@ impl FencingMember {
 
     /// The victim, and whether only the method `reboot` covers it.
     fn choose_victim(&self, name: &str) -> Result<(PeerStatus, bool), ErrorReply> {
-        let (statuses, nonce) =
-            self.inspect(|node| (node.membership().peer_statuses(now()), node.membership().nonce()));
+        let (statuses, nonce) = self.statuses();
         let invalid = |problem: &str| refusal(Errno::INVAL, format!("{}: {problem}", name.escape_debug()));
         let matching: Vec<&PeerStatus> =
             statuses.iter().filter(|it| it.descriptor.name == name || it.node.to_string() == name).collect();

@@ -16,8 +16,7 @@ use futures_util::future::BoxFuture;
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 
-use super::{FenceMethodStatus, HostFencer, follow, power, reserve};
-use crate::engine::io::Input;
+use super::{FenceMethodStatus, HostFencer, Method, follow, power, reserve};
 use crate::fence::Target;
 use crate::linux::clock::now;
 use crate::linux::in_flight::Notes;
@@ -55,7 +54,7 @@ impl FencingMember {
     /// Returns whether the victim still needs fencing.
     async fn wait_out_boot_grace(&self, victim: NodeId) -> bool {
         let may_be_booting = !self.inspect(|node| node.membership().has_seen_alive(victim));
-        while may_be_booting && self.boot_grace().is_some() && self.is_unfenced(victim) {
+        while may_be_booting && self.fencer.boot_grace().is_some() && self.is_unfenced(victim) {
             tokio::time::sleep(POLL).await;
         }
         self.is_unfenced(victim)
@@ -82,7 +81,7 @@ impl FencingMember {
                 if let Err(error) = watchdog.pet() {
                     tracing::error!(%error, "cannot arm the watchdog; leaving the cluster");
                     // No write is in flight: the watchdog was not armed, so the lease gate is closed.
-                    self.handle_input(Input::Membership(membership::Input::Leave { clean: false }));
+                    self.input(membership::Input::Leave { clean: false });
                 }
             }
             (Duty::DisarmWatchdog, _) if fencer.drill.is_hanging() => {}
@@ -101,7 +100,7 @@ impl HostFencer {
     /// Starts the tasks that keep the methods of `member` up to date.
     pub(in crate::linux) fn maintain(self: Arc<Self>, member: &Member) {
         let member = FencingMember { member: member.clone(), fencer: self };
-        if member.fencer.has_disk() {
+        if member.fencer.reserver.has_disk() {
             tokio::spawn(reserve::watch(member.clone()));
         }
         tokio::spawn(power::mark_unfenced_boots(member.clone()));
@@ -115,7 +114,7 @@ impl Fencer for HostFencer {
     }
 
     fn trusts_silence(&self) -> bool {
-        Self::trusts_silence(self)
+        matches!(self.options.method, Method::Lease) || self.setup.lock().stored.policy.silence
     }
 
     fn register(self: Arc<Self>, member: Member, nonce: Nonce) -> BoxFuture<'static, ()> {
@@ -199,8 +198,15 @@ impl Fencer for HostFencer {
         self.failed_attempts.note_epoch(epoch);
     }
 
+    /// A method whose last attempt has failed counts as unavailable.
     fn findings(&self) -> Vec<FenceMethodStatus> {
-        self.reported_findings()
+        let mut findings = self.probed_findings();
+        for (method, failure) in self.failed_attempts.all() {
+            if let Some(finding) = findings.iter_mut().find(|finding| finding.method == method) {
+                finding.answer = Err(format!("{method}: {failure}"));
+            }
+        }
+        findings
     }
 }
 

@@ -19,8 +19,8 @@ use cluster::id::{Nonce, Span};
 use super::describe_error;
 use super::setup::{AgentCheck, AgentProbe, Choice, FIRST_PROBE_TIMEOUT, SetupSources};
 use super::watchdog_timer::{IS_GUEST, TestedWatchdog, TimeoutBounds};
-use crate::engine::io::Input;
 use crate::linux::fence::FencingMember;
+use crate::runtime::platform::Fencer;
 
 /// The policy is read every two leases, but at least this often.
 const POLL_MAX: Duration = Duration::from_secs(5);
@@ -84,7 +84,7 @@ impl FencingMember {
             *fencer.watchdog.lock() = tested;
         }
         if let Some(input) = fencer.set_up_incarnation(nonce).await {
-            self.handle_input(Input::Membership(input));
+            self.input(input);
         }
         self.announce();
     }

@@ -46,11 +46,12 @@ use crate::fence::same_host::SameHostFence;
 use crate::fence::{FenceError, Target};
 use crate::linux::in_flight::Notes;
 pub use crate::runtime::platform::FenceMethodStatus;
+use crate::runtime::platform::Fencer;
 use attempts::FailedAttempts;
 use drill::Drill;
 use fencer::FencingMember;
 pub use options::{FencingOptions, Method, Timer};
-use reserve::{ReserveMode, Reserver};
+use reserve::Reserver;
 pub(crate) use setup::FenceSetup;
 use watchdog_timer::TestedWatchdog;
 
@@ -85,7 +86,7 @@ pub(super) struct HostFencer {
     /// The name of this node.
     name: String,
     same_host: SameHostFence,
-    reserver: Arc<Reserver>,
+    pub(super) reserver: Arc<Reserver>,
     setup: Mutex<FenceSetup>,
     /// Held while `setup` or `watchdog` is being changed.
     update_lock: tokio::sync::Mutex<()>,
@@ -134,11 +135,6 @@ impl HostFencer {
         }
     }
 
-    /// Whether the operator has chosen to treat a node as fenced once its heartbeats have stopped for long enough.
-    fn trusts_silence(&self) -> bool {
-        matches!(self.options.method, Method::Lease) || self.setup.lock().stored.policy.silence
-    }
-
     pub(super) fn watchdog(&self) -> Option<Arc<TestedWatchdog>> {
         self.watchdog.lock().clone()
     }
@@ -147,16 +143,7 @@ impl HostFencer {
         self.setup.lock().agent.clone()
     }
 
-    /// Whether there is a disk that may have reservations.
-    pub(super) fn has_disk(&self) -> bool {
-        self.reserver.has_disk()
-    }
-
-    pub(super) const fn reserver(&self) -> &Arc<Reserver> {
-        &self.reserver
-    }
-
-    pub(super) fn findings(&self) -> Vec<FenceMethodStatus> {
+    fn probed_findings(&self) -> Vec<FenceMethodStatus> {
         let mut findings = self.findings.lock().clone();
         // Reservations can stop working after the probe.
         if let Some(fault) = self.reserver.fault()
@@ -171,27 +158,13 @@ impl HostFencer {
         findings
     }
 
-    /// As [`Self::findings`], but a method whose last attempt has failed counts as unavailable.
-    pub(super) fn reported_findings(&self) -> Vec<FenceMethodStatus> {
-        let mut findings = self.findings();
-        for (method, failure) in self.failed_attempts.all() {
-            if let Some(finding) = findings.iter_mut().find(|finding| finding.method == method) {
-                finding.answer = Err(format!("{method}: {failure}"));
-            }
-        }
-        findings
-    }
-
     /// Registers a new incarnation with the disk and probes the other methods.
     async fn set_up_incarnation(self: &Arc<Self>, nonce: Nonce) -> Option<Input> {
         // A mount option that names a kind of reservation overrides the policy.
-        let mode = match (&self.options.method, self.setup.lock().stored.policy.reserve) {
-            (Method::ScsiPr, _) => ReserveMode::Scsi,
-            (Method::Nvme, _) => ReserveMode::Nvme,
-            (_, Reserve::Auto) => ReserveMode::Auto,
-            (_, Reserve::Never) => ReserveMode::Never,
-            (_, Reserve::Scsi) => ReserveMode::Scsi,
-            (_, Reserve::Nvme) => ReserveMode::Nvme,
+        let mode = match self.options.method {
+            Method::ScsiPr => Reserve::Scsi,
+            Method::Nvme => Reserve::Nvme,
+            _ => self.setup.lock().stored.policy.reserve,
         };
         let registered = self.reserver.register(nonce, mode).await;
         let fencer = Arc::clone(self);

@@ -1,6 +1,5 @@
 //! Reports which nodes can be fenced, and the remedy for nodes that cannot.
 
-use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::Path;
 
 use cluster::area::descriptor::{Fences, NodeDescriptor};
@@ -11,19 +10,16 @@ use control::fence::{Coverage, FenceReport};
 
 use super::setup::Choice;
 use super::{AGENT, RESERVATION, WATCHDOG, host_file, methods};
-use crate::linux::clock::now;
 use crate::linux::fence::FencingMember;
+use crate::linux::layers::sysfs_entry;
+use crate::runtime::platform::Fencer;
 
 const REBOOT: &str = "reboot";
 
 /// Whether other machines may be attached to the device. Image files, loop devices and RAM disks are local.
 fn may_be_shared(device: &Path) -> bool {
-    let Some(found) = std::fs::metadata(device).ok().filter(|found| found.file_type().is_block_device()) else {
-        return false;
-    };
-    let major = rustix::fs::major(found.rdev());
-    let minor = rustix::fs::minor(found.rdev());
-    let sysfs = std::fs::canonicalize(format!("/sys/dev/block/{major}:{minor}")).unwrap_or_default();
+    let Some(entry) = sysfs_entry(device) else { return false };
+    let sysfs = entry.canonicalize().unwrap_or_default();
     let name = sysfs.file_name().unwrap_or_default().to_string_lossy();
     !["loop", "ram", "zram"].iter().any(|local| name.starts_with(local))
 }
@@ -51,7 +47,7 @@ impl FencingMember {
     /// The methods by which `fencer` can fence `victim` from another machine. One of the two is this node.
     fn methods_between(&self, fencer: &NodeDescriptor, victim: &NodeDescriptor) -> Vec<&'static str> {
         let host_fencer = &self.fencer;
-        let findings = host_fencer.findings();
+        let findings = host_fencer.probed_findings();
         let reserves = findings.iter().any(|finding| finding.method == RESERVATION && finding.answer.is_ok());
         let both = |fence| fencer.fences.has(fence) && victim.fences.has(fence);
         // The configuration of a peer's agent is unknown, so that of this node stands in for it.
@@ -93,7 +89,7 @@ impl FencingMember {
     /// The fencing state of this node. `volume` is the volume's name in suggested commands.
     pub(crate) fn fence_report(&self, volume: &str) -> FenceReport {
         let host_fencer = &self.fencer;
-        let findings = host_fencer.findings();
+        let findings = host_fencer.probed_findings();
         let setup = host_fencer.setup.lock().clone();
         let (nodes, mut problems) = self.coverage(volume);
         let configured = findings.iter().filter(|finding| [AGENT, WATCHDOG].contains(&finding.method));
@@ -120,7 +116,7 @@ impl FencingMember {
             Choice::Chosen(choice) => choice.warnings(self.bounds()),
             _ => Vec::new(),
         };
-        let (members, own) = self.inspect(|node| (node.membership().peer_statuses(now()), node.membership().nonce()));
+        let (members, own) = self.statuses();
         let peers = members.iter().filter(|member| member.node.nonce != own);
         warnings.extend(peers.filter_map(|peer| methods::watchdog_warning(&peer.descriptor)));
         warnings.extend(members.iter().filter_map(|member| methods::agent_warning(&member.descriptor)));
@@ -138,7 +134,7 @@ impl FencingMember {
             policy,
             host_file: host_file::path_of(self.fencer.area.header().seal.cluster),
             methods: host_fencer
-                .reported_findings()
+                .findings()
                 .into_iter()
                 .map(|it| Fencing { method: it.method.to_owned(), problem: it.answer.err() })
                 .collect(),
@@ -151,8 +147,7 @@ impl FencingMember {
 
     /// The methods against each member, and a problem if a failure would need an operator.
     fn coverage(&self, volume: &str) -> (Vec<Coverage>, Vec<String>) {
-        let (mut members, nonce) =
-            self.inspect(|node| (node.membership().peer_statuses(now()), node.membership().nonce()));
+        let (mut members, nonce) = self.statuses();
         // The descriptor of a node that has just joined may be unknown.
         members.retain(|member| {
             matches!(member.part, MembershipRole::Member | MembershipRole::Leaving)

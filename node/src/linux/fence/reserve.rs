@@ -18,6 +18,7 @@ use block::device::DeviceError;
 use cluster::area::Area;
 use cluster::area::descriptor::{HostProcess, NodeDescriptor};
 use cluster::area::heartbeat::Heartbeat;
+use cluster::area::policy::Reserve;
 use cluster::id::Nonce;
 use parking_lot::Mutex;
 use registers::SlotRegisters;
@@ -38,19 +39,6 @@ pub(in crate::linux) use upkeep::watch;
 /// Delay before a failed registration is retried.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// Whether a node reserves a disk that has no reservation yet.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::linux) enum ReserveMode {
-    /// If the volume is the only user of the disk.
-    Auto,
-    /// Any SCSI disk.
-    Scsi,
-    /// Any NVMe namespace.
-    Nvme,
-    /// Never.
-    Never,
-}
-
 fn unusable(reason: impl Into<String>) -> FenceError {
     FenceError::Unusable { method: "reservation", reason: reason.into() }
 }
@@ -70,7 +58,7 @@ fn shared_initiator(peer: &str) -> FenceError {
 pub(in crate::linux) struct Reserver {
     area: Area,
     host: HostProcess,
-    twins: TwinWatch,
+    pub(in crate::linux) twins: TwinWatch,
     /// The disk below the volume, or why there is none.
     disk: Result<BackingDisk, String>,
     /// The device that holds the volume.
@@ -126,10 +114,6 @@ impl Reserver {
         Some(self.key.load(Ordering::Relaxed)).filter(|key| *key != 0)
     }
 
-    pub(in crate::linux) const fn twins(&self) -> &TwinWatch {
-        &self.twins
-    }
-
     /// Whether there is a disk that may support reservations.
     pub(in crate::linux) const fn has_disk(&self) -> bool {
         self.disk.is_ok()
@@ -177,11 +161,7 @@ impl Reserver {
 
     /// Registers the key of a new incarnation. `Ok`: other nodes can fence this one by reservation, and it can fence
     /// them.
-    pub(in crate::linux) async fn register(
-        self: &Arc<Self>,
-        nonce: Nonce,
-        mode: ReserveMode,
-    ) -> Result<(), FenceError> {
+    pub(in crate::linux) async fn register(self: &Arc<Self>, nonce: Nonce, mode: Reserve) -> Result<(), FenceError> {
         let _registering = self.registering.lock().await;
         *self.fault.lock() = None;
         let result = self.register_key(nonce.0, mode).await;
@@ -197,7 +177,7 @@ impl Reserver {
         result
     }
 
-    async fn register_key(self: &Arc<Self>, key: u64, mode: ReserveMode) -> Result<(), FenceError> {
+    async fn register_key(self: &Arc<Self>, key: u64, mode: Reserve) -> Result<(), FenceError> {
         loop {
             let is_reserved = self.with_registration(|registration| registration.fence.is_reserved()).await?;
             let dead = self.previous_boots().await?;
@@ -289,18 +269,16 @@ impl Reserver {
     ///
     /// # Errors
     /// The disk is not to be reserved.
-    async fn may_reserve(self: &Arc<Self>, mode: ReserveMode, dead: &[u64]) -> Result<bool, FenceError> {
+    async fn may_reserve(self: &Arc<Self>, mode: Reserve, dead: &[u64]) -> Result<bool, FenceError> {
         let disk = self.disk.as_ref().map_err(|reason| unusable(reason.clone()))?;
         match (mode, disk.kind, &disk.other_use) {
-            (ReserveMode::Auto, kind, Some(other_use)) => {
+            (Reserve::Auto, kind, Some(other_use)) => {
                 let method = if kind == DiskProtocol::Scsi { "scsi-pr" } else { "nvme" };
                 return Err(unusable(format!(
                     "{other_use}, and a reservation would block other users of the disk (fence={method} reserves it anyway)"
                 )));
             }
-            (ReserveMode::Auto, ..)
-            | (ReserveMode::Scsi, DiskProtocol::Scsi, _)
-            | (ReserveMode::Nvme, DiskProtocol::Nvme, _) => {}
+            (Reserve::Auto, ..) | (Reserve::Scsi, DiskProtocol::Scsi, _) | (Reserve::Nvme, DiskProtocol::Nvme, _) => {}
             _ => return Err(unusable("not selected by the fencing policy or the fence= option")),
         }
         // A node that is joining now is not seen. It registers when its writes are refused.

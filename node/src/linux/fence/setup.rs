@@ -222,6 +222,6 @@ impl FencingOptions {
             return Ok(FenceSetup { stored, ..FenceSetup::default() });
         };
         let prepared = prepared.unwrap_or_else(|_| Err("internal error: the check panicked".to_owned()));
-        prepared.map_err(|reason| MountError::failed(format!("fencing is misconfigured: {reason}")))
+        prepared.map_err(|reason| MountError::Failed(format!("fencing is misconfigured: {reason}")))
     }
 }

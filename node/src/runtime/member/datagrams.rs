@@ -90,7 +90,7 @@ impl Member {
 
     pub(crate) fn publish(&self, addresses: &[IpAddr]) {
         let addresses = addresses.iter().map(|address| published(*address, self.port())).collect();
-        self.0.state.lock().node.publish(addresses);
+        self.0.state.lock().node.membership_mut().publish(addresses);
     }
 }
 

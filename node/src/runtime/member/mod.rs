@@ -33,7 +33,8 @@ use cluster::area::descriptor::{Fences, NodeDescriptor, Protocols};
 use cluster::area::keys::KeyState;
 use cluster::engine::Engine;
 use cluster::engine::io as membership;
-use cluster::id::{Span, Tick};
+use cluster::engine::status::PeerStatus;
+use cluster::id::{Nonce, Span, Tick};
 use dlm::wire::Payload;
 use dlm::{GlimpseId, LockId, Misuse};
 use futures_util::future::AbortHandle;
@@ -156,7 +157,7 @@ impl State {
     fn act_if_drained(&mut self) {
         if self.is_drained && self.register_writes == 0 && !self.node.membership().has_lease() {
             self.is_drained = false;
-            self.node.note_writes_stopped();
+            self.node.membership_mut().note_writes_stopped();
             self.queue.push_duty(Duty::DisarmWatchdog);
         }
     }
@@ -232,9 +233,9 @@ impl Member {
             fencer,
         });
         let member = Self(shared);
-        member.0.state.lock().node.enable_steady_reads();
+        member.0.state.lock().node.membership_mut().enable_steady_reads();
         let inherited = member.0.client.frontend().and_then(Frontend::durable).map(|durable| durable.heartbeat);
-        member.0.state.lock().node.verify_continuity(inherited, member.is_writer());
+        member.0.state.lock().node.membership_mut().verify_continuity(inherited, member.is_writer());
         member.input(membership::Input::DeadlinePassed);
         let receiver = member.clock().spawn_abortable(datagrams::receive(member.clone()));
         member.clock().spawn(run_timer(member.clone(), receiver));
@@ -372,21 +373,14 @@ impl Member {
         self.0.fencer.findings()
     }
 
-    /// If this machine has just booted: how much longer its peers may take to boot too, before a fence agent powers
-    /// them off.
-    #[must_use]
-    pub(crate) fn boot_grace(&self) -> Option<Duration> {
-        self.0.fencer.boot_grace()
-    }
-
     /// See [`Engine::announce`].
     pub(crate) fn announce_fences(&self, fences: Fences, is_set: bool) {
-        self.0.state.lock().node.announce(fences, is_set);
+        self.0.state.lock().node.membership_mut().announce(fences, is_set);
     }
 
-    /// Tells the event log which journal was replayed for `victim`.
+    /// Tells the event log which journal was replayed for `victim`. Call it before [`Input::Replayed`].
     pub(crate) fn note_journal(&self, victim: cluster::id::NodeId, journal: u32) {
-        self.0.state.lock().node.note_journal(victim, journal);
+        self.0.state.lock().node.membership_mut().note_journal(victim, journal);
     }
 
     /// Adds an event about this node to the event log.
@@ -397,7 +391,7 @@ impl Member {
     /// Uses the event log or the notices. `act` must not affect the membership.
     pub(crate) fn with_recorder<T>(&self, act: impl FnOnce(&mut Engine, Tick) -> T) -> T {
         let mut state = self.0.state.lock();
-        let result = act(state.node.recorder(), self.now());
+        let result = act(state.node.membership_mut(), self.now());
         self.announce_notices(&state);
         result
     }
@@ -430,6 +424,11 @@ impl Member {
     /// Calls a function with read access to the node, under its mutex.
     pub fn inspect<T>(&self, inspect: impl FnOnce(&Node) -> T) -> T {
         inspect(&self.0.state.lock().node)
+    }
+
+    /// The members and victims of the latest epoch, and the nonce of this node.
+    pub(crate) fn statuses(&self) -> (Vec<PeerStatus>, Nonce) {
+        self.inspect(|node| (node.membership().peer_statuses(self.now()), node.membership().nonce()))
     }
 
     /// Runs `act` under the mutex, carries out the node's outputs, and then delivers the queued events without the
@@ -468,7 +467,7 @@ impl Member {
             }
         }
         state.streams.backlog.end_burst();
-        if let Some(read) = state.node.poll_steady_read() {
+        if let Some(read) = state.node.membership_mut().poll_steady_read() {
             self.read_steadily(read);
         }
         state.act_if_drained();

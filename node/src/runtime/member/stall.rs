@@ -9,7 +9,11 @@ use super::{Member, State};
 use crate::engine::probe::Datagram;
 
 impl Member {
-    /// Follows [`Engine::service_deadline`](cluster::engine::Engine::service_deadline).
+    /// When this node must begin to stop its services; `Tick(0)` once it is not a member. It can also move backwards.
+    ///
+    /// It lasts only as long as the lease unless the node has given `membership::Input::RunsServices(true)` to
+    /// [`Member::input`]. Give that only while the node owns a service, because after a total failure it delays
+    /// a takeover by reservation.
     #[must_use]
     pub(crate) fn service_deadline(&self) -> watch::Receiver<Tick> {
         self.0.service_deadline.subscribe()
@@ -20,7 +24,7 @@ impl Member {
     pub(super) fn process_stall_outputs(&self, state: &mut State) {
         let deadline = state.node.membership().service_deadline();
         self.0.service_deadline.send_if_modified(|old| std::mem::replace(old, deadline) != deadline);
-        while let Some((to, probe)) = state.node.poll_probe() {
+        while let Some((to, probe)) = state.node.membership_mut().poll_probe() {
             if self.0.fencer.is_hanging() {
                 continue;
             }

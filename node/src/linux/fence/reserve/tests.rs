@@ -165,7 +165,7 @@ impl Cluster {
         let cluster = Self { unit: Arc::default(), medium, area };
         let (one, two) = (cluster.machine(1, 1, None), cluster.machine(2, 2, None));
         for (n, machine) in [(1, &one), (2, &two)] {
-            machine.reserver.register(Nonce(n.into()), ReserveMode::Auto).await.unwrap();
+            machine.reserver.register(Nonce(n.into()), Reserve::Auto).await.unwrap();
             cluster.record(n, epoch(1, &[1, 2]), None).await;
         }
         (cluster, one, two)
@@ -318,11 +318,11 @@ async fn member_with_missing_key_is_reported_and_not_counted_as_fenced() {
 async fn a_node_that_shares_an_initiator_leaves_the_key_of_its_peer_and_has_no_method() {
     let (cluster, _one, _two) = Cluster::of_two().await;
     let three = cluster.machine(3, 2, None);
-    let error = three.reserver.register(Nonce(3), ReserveMode::Auto).await.unwrap_err();
+    let error = three.reserver.register(Nonce(3), Reserve::Auto).await.unwrap_err();
     assert!(error.to_string().contains("shares an initiator with node n2"), "{error}");
     assert_eq!(cluster.keys(), [1, 2]);
     // A new incarnation of node 2 does replace the key.
-    cluster.machine(2, 2, None).reserver.register(Nonce(4), ReserveMode::Auto).await.unwrap();
+    cluster.machine(2, 2, None).reserver.register(Nonce(4), Reserve::Auto).await.unwrap();
     assert_eq!(cluster.keys(), [1, 4]);
 }
 
@@ -332,12 +332,12 @@ async fn an_unregistered_member_defers_the_reservation_until_it_has_mounted_agai
     let (cluster, one, two) = Cluster::of_two().await;
     *cluster.unit.lock() = LogicalUnit::default();
     cluster.heartbeat(2, NodeDescriptor { fences: Fences::default(), ..descriptor(2) }, 1).await;
-    one.reserver.register(Nonce(1), ReserveMode::Auto).await.unwrap();
+    one.reserver.register(Nonce(1), Reserve::Auto).await.unwrap();
     one.reserver.check(&nodes(&[1, 2])).await;
     two.write().await.unwrap();
     assert!(one.reserver.fault().unwrap().contains("when node n2 has registered"));
 
-    cluster.machine(2, 2, None).reserver.register(Nonce(2), ReserveMode::Auto).await.unwrap();
+    cluster.machine(2, 2, None).reserver.register(Nonce(2), Reserve::Auto).await.unwrap();
     one.reserver.check(&nodes(&[1, 2])).await;
     assert!(cluster.unit.lock().is_reserved);
     assert_eq!((cluster.keys(), one.reserver.fault()), (vec![1, 2], None));
@@ -348,10 +348,10 @@ async fn a_disk_with_other_data_is_reserved_only_on_request() {
     let (cluster, _one, _two) = Cluster::of_two().await;
     *cluster.unit.lock() = LogicalUnit::default();
     let three = cluster.machine(3, 3, Some("the disk also holds sda2"));
-    let error = three.reserver.register(Nonce(3), ReserveMode::Auto).await.unwrap_err().to_string();
+    let error = three.reserver.register(Nonce(3), Reserve::Auto).await.unwrap_err().to_string();
     assert!(error.contains("sda2") && error.contains("fence=scsi-pr"), "{error}");
     assert!(cluster.keys().is_empty());
-    three.reserver.register(Nonce(3), ReserveMode::Scsi).await.unwrap();
+    three.reserver.register(Nonce(3), Reserve::Scsi).await.unwrap();
     assert!(cluster.unit.lock().is_reserved);
 }
 
@@ -359,7 +359,7 @@ async fn a_disk_with_other_data_is_reserved_only_on_request() {
 async fn keys_after_remount(cluster: &Cluster, earlier: HostProcess, working_nexus: u64) -> Vec<u64> {
     cluster.unit.lock().keys.insert(5, 2);
     cluster.record_as(2, NodeDescriptor { host: earlier, ..descriptor(2) }, epoch(2, &[1]), None).await;
-    cluster.machine(2, working_nexus, None).reserver.register(Nonce(4), ReserveMode::Auto).await.unwrap();
+    cluster.machine(2, working_nexus, None).reserver.register(Nonce(4), Reserve::Auto).await.unwrap();
     cluster.keys()
 }
 
@@ -391,7 +391,7 @@ async fn register_beside_other_boot(cluster: &Cluster, nexus: u64, is_running: b
     cluster.record_as(2, other.clone(), epoch(1, &[1, 2]), None).await;
     cluster.heartbeat(2, other.clone(), 0).await;
     let machine = cluster.machine(2, nexus, None);
-    let mut registering = std::pin::pin!(machine.reserver.register(Nonce(4), ReserveMode::Auto));
+    let mut registering = std::pin::pin!(machine.reserver.register(Nonce(4), Reserve::Auto));
     let mut sequence = 0;
     loop {
         if let Ok(result) = tokio::time::timeout(Duration::from_millis(10), &mut registering).await {

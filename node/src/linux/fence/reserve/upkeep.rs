@@ -58,7 +58,7 @@ impl EpochNodes {
 
 /// Checks the paths and keys periodically, until this node has left the cluster.
 pub(in crate::linux) async fn watch(member: FencingMember) {
-    let reserver = member.fencer.reserver();
+    let reserver = &member.fencer.reserver;
     let mut audited = Instant::now();
     let mut verified = Instant::now();
     let mut known = EpochNodes::default();
@@ -195,12 +195,10 @@ impl Reserver {
             match restored {
                 Restored::Paths(1..) => {
                     reserver.repairs.fetch_add(1, Ordering::Relaxed);
+                    registration.redetect_write_cache(|id| paths.contains(id));
                 }
                 Restored::Unsafe => reserver.is_barred.store(true, Ordering::Relaxed),
                 _ => {}
-            }
-            if matches!(restored, Restored::Paths(1..)) {
-                registration.redetect_write_cache(|id| paths.contains(id));
             }
             drop(no_writes);
             Ok(restored)
