@@ -41,7 +41,7 @@ async fn reseal(view: &Arc<Overlay>, area: &Area, uuid: [u8; 16]) -> Result<()> 
     let policy = area.policy().await?.policy;
     let mut bytes = area.read_range(0, extent.len_bytes).await?;
     let mut pointer = view.read(POINTER_BYTES, IoBuf::zeroed(POINTER_LEN_BYTES)).await?;
-    copy::detach_as(&mut bytes, &mut pointer, Some(uuid), cluster::area::random_key());
+    copy::detach(&mut bytes, &mut pointer, Some(uuid), cluster::area::random_key());
     view.put(extent.offset_bytes >> shift, &bytes)?;
     view.put(POINTER_BYTES >> shift, &pointer)?;
     if policy != Policy::default() {

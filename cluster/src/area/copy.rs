@@ -22,13 +22,8 @@ use super::release::LunfsVersion;
 use super::seal::{Flaw, Kind, RawSeal, SEAL_BYTES, Seal, check_form};
 use super::survey::{entry_offsets, range};
 
-/// Seals `area` and its `pointer` sector with `key`. Bytes outside the records become zero.
-pub fn detach(area: &mut [u8], pointer: &mut [u8], key: [u8; 32]) {
-    detach_as(area, pointer, None, key);
-}
-
-/// As [`detach`], for a copy that may get another UUID.
-pub fn detach_as(area: &mut [u8], pointer: &mut [u8], uuid: Option<[u8; 16]>, key: [u8; 32]) {
+/// Seals `area` and its `pointer` sector with `key`, and with `uuid` if given. Bytes outside the records become zero.
+pub fn detach(area: &mut [u8], pointer: &mut [u8], uuid: Option<[u8; 16]>, key: [u8; 32]) {
     let old_area = area.to_vec();
     area.fill(0);
     let layout = Layout::of_len(area.len() as u64);
@@ -163,7 +158,7 @@ mod tests {
         let flaws = |survey: &Survey| survey.slots.iter().map(|slot| slot.heartbeat.corruption()).collect::<Vec<_>>();
         let before = Survey::decode(&header, &area);
 
-        detach(&mut area, &mut [0; 4096], [3; 32]);
+        detach(&mut area, &mut [0; 4096], None, [3; 32]);
         assert!(!area.windows(8).any(|bytes| bytes == [0xa5; 8]));
         let header = Header::decode(layout.header_b, &area[range(layout.header_b, SECTOR_BYTES)]).unwrap();
         assert_eq!(header.seal.key, [3; 32]);

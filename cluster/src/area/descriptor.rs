@@ -4,9 +4,9 @@
 use std::net::{Ipv6Addr, SocketAddrV6};
 
 use zerocopy::byteorder::big_endian::{U16, U32, U64};
-use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
+use zerocopy::{FromBytes, FromZeros, Immutable, IntoBytes, KnownLayout};
 
-use super::seal::Flaw;
+use super::seal::{Flaw, padded};
 use crate::id::Span;
 
 /// The maximum number of addresses of a node.
@@ -168,22 +168,6 @@ pub(crate) struct RawNodeDescriptor {
 const _: () = assert!(size_of::<RawNodeDescriptor>() == 320);
 
 impl NodeDescriptor {
-    /// A descriptor with all fields empty or zero.
-    #[must_use]
-    pub const fn empty() -> Self {
-        let host = HostProcess { machine: [0; 16], boot: [0; 16], namespaces: 0, start_time: 0, pid: 0 };
-        Self {
-            name: String::new(),
-            addresses: Vec::new(),
-            host,
-            fences: Fences(0),
-            watchdog: Span(0),
-            is_single_node: false,
-            has_private_layer: false,
-            protocols: Protocols { oldest: 0, newest: 0 },
-        }
-    }
-
     /// Whether the nodes would corrupt the volume as members at the same time, because they run on different hosts and
     /// either has a private layer.
     #[must_use]
@@ -193,14 +177,8 @@ impl NodeDescriptor {
 
     /// Truncates a long name at a character boundary, and drops addresses beyond [`ADDRESS_COUNT_MAX`].
     pub(crate) fn to_raw(&self) -> RawNodeDescriptor {
-        let mut name = [0; NAME_BYTES_MAX];
-        let end = (0..=self.name.len().min(NAME_BYTES_MAX)).rev().find(|end| self.name.is_char_boundary(*end));
-        let text = self.name.get(..end.unwrap_or(0)).unwrap_or_default().as_bytes();
-        for (to, from) in name.iter_mut().zip(text) {
-            *to = *from;
-        }
-        let mut addresses =
-            [RawAddress { ip: [0; 16], port: 0.into(), pad: [0; 2], scope: 0.into() }; ADDRESS_COUNT_MAX];
+        let text = self.name.get(..self.name.floor_char_boundary(NAME_BYTES_MAX)).unwrap_or_default().as_bytes();
+        let mut addresses = [RawAddress::new_zeroed(); ADDRESS_COUNT_MAX];
         for (to, from) in addresses.iter_mut().zip(&self.addresses) {
             *to = RawAddress {
                 ip: from.ip().octets(),
@@ -224,7 +202,7 @@ impl NodeDescriptor {
             newest_protocol: self.protocols.newest,
             has_private_layer: self.has_private_layer.into(),
             pad: 0,
-            name,
+            name: padded(text),
             addresses,
         }
     }

@@ -234,7 +234,7 @@ impl Area {
     /// The range is outside the area, or the write failed. Any part of a failed write may have reached the disk, or may
     /// reach it later.
     pub async fn write(&self, offset_bytes: u64, bytes: &[u8]) -> Result<(), DeviceError> {
-        let disk_offset = self.checked_device_offset(Operation::Write, offset_bytes, bytes.len() as u64)?;
+        let disk_offset = self.device_offset(Operation::Write, offset_bytes, bytes.len() as u64)?;
         self.device.write(disk_offset, IoBuf::copied_from(bytes), Durability::Durable).await?;
         Ok(())
     }
@@ -270,13 +270,6 @@ impl Area {
         Ok(ring::events(&self.header.seal, layout, &rings))
     }
 
-    /// Converts a range of the area to a byte offset on the device. `None` if the range is not entirely within the
-    /// area.
-    #[must_use]
-    pub fn device_offset(&self, offset_bytes: u64, len_bytes: u64) -> Option<u64> {
-        self.extent.part(offset_bytes, len_bytes)
-    }
-
     /// The last heartbeat of each node, alive or dead, that has neither left cleanly nor reported that it has drained.
     ///
     /// # Errors
@@ -307,16 +300,11 @@ impl Area {
     /// # Errors
     /// The range is outside the area, or the read failed.
     pub async fn read_range(&self, offset_bytes: u64, len_bytes: u64) -> Result<IoBuf, DeviceError> {
-        let disk_offset = self.checked_device_offset(Operation::Read, offset_bytes, len_bytes)?;
+        let disk_offset = self.device_offset(Operation::Read, offset_bytes, len_bytes)?;
         self.device.read(disk_offset, IoBuf::zeroed(to_usize(len_bytes))).await
     }
 
-    fn checked_device_offset(
-        &self,
-        operation: Operation,
-        offset_bytes: u64,
-        len_bytes: u64,
-    ) -> Result<u64, DeviceError> {
+    fn device_offset(&self, operation: Operation, offset_bytes: u64, len_bytes: u64) -> Result<u64, DeviceError> {
         self.extent.part(offset_bytes, len_bytes).ok_or(DeviceError::OutOfRange { operation, offset_bytes, len_bytes })
     }
 }

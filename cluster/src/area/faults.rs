@@ -5,8 +5,7 @@ use block::device::DeviceError;
 
 use super::Area;
 use super::layout::{Layout, SECTOR_BYTES};
-use super::seal::Kind;
-use super::seal::SEAL_BYTES;
+use super::seal::{Kind, SEAL_BYTES};
 use super::survey::range;
 
 /// The number of records.
@@ -45,10 +44,7 @@ impl Area {
     /// The write failed.
     pub async fn set_fault_record(&self, index: u8, content: &[u8]) -> Result<(), DeviceError> {
         let header = self.header();
-        let mut record = [&[0; SEAL_BYTES], content].concat();
         let offset = sector_offset(&header.layout, index % RECORD_COUNT);
-        record.resize(SEAL_BYTES + CONTENT_BYTES_MAX, 0);
-        header.seal.close(Kind::Fault, offset, &mut record);
-        self.write(offset, &record).await
+        self.write(offset, &header.seal.record(Kind::Fault, offset, SECTOR_BYTES, content)).await
     }
 }

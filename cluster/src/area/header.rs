@@ -5,7 +5,7 @@ use zerocopy::byteorder::big_endian::{U16, U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
 use super::layout::{Layout, SECTOR_BYTES};
-use super::seal::{Flaw, Kind, SEAL_BYTES, Seal, check_form, unsealed_record};
+use super::seal::{Flaw, Kind, SEAL_BYTES, Seal, check_form, padded};
 use crate::times::Lease;
 
 /// The maximum length of a device identity, in bytes.
@@ -53,10 +53,6 @@ impl Header {
     /// is truncated.
     #[must_use]
     pub fn encode(&self, offset: u64) -> Vec<u8> {
-        let mut device = [0; DEVICE_BYTES_MAX];
-        for (to, from) in device.iter_mut().zip(&self.device) {
-            *to = *from;
-        }
         let raw = RawAreaHeader {
             key: self.seal.key,
             join_requests: self.layout.claims.into(),
@@ -70,11 +66,9 @@ impl Header {
             device_bytes: U16::new(u16::try_from(self.device.len().min(DEVICE_BYTES_MAX)).unwrap_or(0)),
             lease_ms: self.lease.as_ms().into(),
             pad: 0.into(),
-            device,
+            device: padded(&self.device),
         };
-        let mut record = unsealed_record(SECTOR_BYTES, &raw);
-        self.seal.close(Kind::Header, offset, &mut record);
-        record
+        self.seal.record(Kind::Header, offset, SECTOR_BYTES, raw.as_bytes())
     }
 
     /// Decodes a sector. The header contains its own key, so the checks show that it is intact, not that it is

@@ -92,13 +92,7 @@ impl Heartbeat {
     /// Encodes the sealed sector that belongs at `offset` in the area.
     #[must_use]
     pub fn encode(&self, seal: &Seal, offset: u64) -> Vec<u8> {
-        self.encode_with(None, seal, offset)
-    }
-
-    /// As `encode`, with an optional tolerance.
-    #[must_use]
-    pub(crate) fn encode_with(&self, tolerance: Option<Tolerance>, seal: &Seal, offset: u64) -> Vec<u8> {
-        self.encode_full(None, tolerance, TieBreakFlags::default(), None, seal, offset)
+        self.encode_full(None, None, TieBreakFlags::default(), None, seal, offset)
     }
 
     /// As `encode`, with all fields that later releases have added.
@@ -125,7 +119,7 @@ impl Heartbeat {
             descriptor: self.descriptor.to_raw(),
             tolerance: RawTolerance::encode(tolerance),
         };
-        let mut record = unsealed_record(SECTOR_BYTES, &raw);
+        let mut record = unsealed_record(SECTOR_BYTES, raw.as_bytes());
         if let Some(version) = version {
             version.write_to(&mut record);
         }

@@ -2,7 +2,7 @@
 //! node's request in the sector that it chose moves to a different one.
 
 use zerocopy::byteorder::big_endian::{U32, U64};
-use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
+use zerocopy::{FromBytes, FromZeros, Immutable, IntoBytes, KnownLayout};
 
 use super::descriptor::{NodeDescriptor, RawNodeDescriptor};
 use super::layout::SECTOR_BYTES;
@@ -82,8 +82,7 @@ impl JoinRequest {
         seal: &Seal,
         offset: u64,
     ) -> Vec<u8> {
-        let unused = RawNode { slot: 0, pad: [0; 3], generation: 0.into(), nonce: 0.into() };
-        let mut drained = [unused; DRAINED_COUNT_MAX];
+        let mut drained = [RawNode::new_zeroed(); DRAINED_COUNT_MAX];
         for (raw, node) in drained.iter_mut().zip(&self.drained) {
             *raw = RawNode {
                 slot: node.slot.0,
@@ -109,7 +108,7 @@ impl JoinRequest {
             drained,
             descriptor: self.descriptor.to_raw(),
         };
-        let mut record = unsealed_record(SECTOR_BYTES, &raw);
+        let mut record = unsealed_record(SECTOR_BYTES, raw.as_bytes());
         if let Some(version) = version {
             version.write_to(&mut record);
         }

@@ -100,15 +100,9 @@ impl KeyState {
         Some((self.step()..=settled.checked_add(STEPS)?).skip(1).map(at).collect())
     }
 
-    /// Encodes the sector of `header` for `offset`, with this state.
+    /// Encodes the sector of `header` for `offset` with this state, in version 3 for a volume with directory quotas.
     #[must_use]
-    pub fn encode(&self, header: &Header, offset: u64) -> Vec<u8> {
-        self.encode_as(header, offset, false)
-    }
-
-    /// As [`Self::encode`], in version 3 for a volume with directory quotas.
-    #[must_use]
-    pub fn encode_as(&self, header: &Header, offset: u64, has_directory_quotas: bool) -> Vec<u8> {
+    pub fn encode(&self, header: &Header, offset: u64, has_directory_quotas: bool) -> Vec<u8> {
         let mut record = header.encode(offset);
         if let Some(byte) = record.get_mut(FEATURE_AT) {
             *byte = has_directory_quotas.into();
@@ -157,7 +151,7 @@ impl Area {
         let second = self.header().layout.header_b;
         let order = if step_at(0).await < step_at(second).await { [0, second] } else { [second, 0] };
         for offset in order {
-            self.write(offset, &keys.encode_as(self.header(), offset, has_directory_quotas)).await?;
+            self.write(offset, &keys.encode(self.header(), offset, has_directory_quotas)).await?;
         }
         Ok(())
     }
@@ -212,10 +206,10 @@ mod tests {
     #[test]
     fn the_header_reads_as_before_and_a_detached_copy_has_no_salt() {
         let header = Header { seal: SEAL, layout: Layout::SMALL, lease: Lease::DEFAULT, device: vec![9; 128] };
-        let mut area = KeyState::default().steps_to([0xa5; 32]).unwrap()[2].encode(&header, 0);
+        let mut area = KeyState::default().steps_to([0xa5; 32]).unwrap()[2].encode(&header, 0, false);
         assert_eq!(Header::decode(0, &area), Ok(header));
         area.resize(Layout::SMALL.len.try_into().unwrap(), 0);
-        copy::detach(&mut area, &mut [0; 4096], [3; 32]);
+        copy::detach(&mut area, &mut [0; 4096], None, [3; 32]);
         assert!(Header::decode(0, &area[..4096]).is_ok() && area[FIELDS_END..4096].iter().all(|byte| *byte == 0));
     }
 }

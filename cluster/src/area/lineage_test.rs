@@ -52,7 +52,7 @@ impl Slot {
             reachable: SlotSet(0),
             epoch: 1,
             latency: Span(0),
-            descriptor: NodeDescriptor::empty(),
+            descriptor: NodeDescriptor::default(),
         };
         let stamp = (role != 0).then(|| LineageStamp::new(&self.lineage(), sequence, role == WRITER));
         Self { heartbeat: heartbeat.encode_full(None, None, Default::default(), stamp.as_ref(), &SEAL, 0), register }

@@ -8,7 +8,7 @@ use zerocopy::byteorder::big_endian::U64;
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
 use super::layout::{Extent, SECTOR_BYTES};
-use super::seal::{Flaw, Kind, Seal, check_form, unsealed_record};
+use super::seal::{Flaw, Kind, Seal, check_form};
 
 /// The offset of the record from the start of the device. It precedes the volume's checksum marker.
 pub const POINTER_BYTES: u64 = 56 * 1024;
@@ -27,9 +27,7 @@ struct RawPointer {
 #[must_use]
 pub fn encode(area: Extent, seal: &Seal) -> Vec<u8> {
     let raw = RawPointer { offset: area.offset_bytes.into(), len: area.len_bytes.into() };
-    let mut record = unsealed_record(SECTOR_BYTES, &raw);
-    seal.close(Kind::Pointer, POINTER_BYTES, &mut record);
-    record
+    seal.record(Kind::Pointer, POINTER_BYTES, SECTOR_BYTES, raw.as_bytes())
 }
 
 /// Decodes the sector without authenticating it, because the key is in the area that it points to. The caller verifies

@@ -9,7 +9,7 @@ use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
 use super::Area;
 use super::layout::{Layout, SECTOR_BYTES};
-use super::seal::{Flaw, Kind, Seal, unsealed_record};
+use super::seal::{Flaw, Kind, Seal};
 use super::survey::range;
 use crate::id::{NodeId, Nonce, SlotNo};
 
@@ -69,9 +69,7 @@ impl Policy {
             watchdog: self.watchdog.into(),
             silence: self.silence.into(),
         };
-        let mut record = unsealed_record(SECTOR_BYTES, &raw);
-        seal.close(Kind::Policy, offset, &mut record);
-        record
+        seal.record(Kind::Policy, offset, SECTOR_BYTES, raw.as_bytes())
     }
 
     fn decode(seal: &Seal, offset: u64, record: &[u8]) -> Result<(u64, Self), Flaw> {
@@ -173,30 +171,27 @@ impl Area {
         Ok(())
     }
 
-    /// Writes or withdraws the test request.
+    /// Withdraws the test request.
     ///
     /// # Errors
     /// The write failed.
-    pub async fn set_test_request(&self, request: Option<TestRequest>) -> Result<(), DeviceError> {
-        self.set_test_request_by(None, request, false).await
+    pub async fn withdraw_test_request(&self) -> Result<(), DeviceError> {
+        self.write(sector_offset(&self.header().layout, TEST_SECTOR), &vec![0; range(0, SECTOR_BYTES).end]).await
     }
 
-    /// As `set_test_request`, for a request that expires when the heartbeats of `tester` stop.
+    /// Writes the test request, which expires when the heartbeats of `tester` stop.
     ///
     /// # Errors
     /// The write failed.
-    pub async fn set_test_request_by(
+    pub async fn set_test_request(
         &self,
         tester: Option<NodeId>,
-        request: Option<TestRequest>,
+        TestRequest { victim, id, limit_s }: TestRequest,
         wants_reset: bool,
     ) -> Result<(), DeviceError> {
         let (tester, tester_slot) = tester.map_or((U64::ZERO, 0), |node| (node.nonce.0.into(), node.slot.0));
         let header = self.header();
         let offset = sector_offset(&self.header().layout, TEST_SECTOR);
-        let Some(TestRequest { victim, id, limit_s }) = request else {
-            return self.write(offset, &unsealed_record(SECTOR_BYTES, &0_u8)).await;
-        };
         let raw = RawTestRequest {
             victim: victim.0.into(),
             id: id.into(),
@@ -205,9 +200,7 @@ impl Area {
             tester_slot,
             wants_reset: wants_reset.into(),
         };
-        let mut record = unsealed_record(SECTOR_BYTES, &raw);
-        header.seal.close(Kind::FenceTest, offset, &mut record);
-        self.write(offset, &record).await
+        self.write(offset, &header.seal.record(Kind::FenceTest, offset, SECTOR_BYTES, raw.as_bytes())).await
     }
 }
 
@@ -275,8 +268,7 @@ mod tests {
         fn a_sealed_record_with_any_body_decodes_or_is_reported(body in any::<[u8; 12]>(), mode in 0_u8..6) {
             let (seal, layout, mut body) = (Seal { cluster: [1; 16], key: [2; 32] }, Layout::SMALL, body);
             body[8] = mode;
-            let mut record = unsealed_record(SECTOR_BYTES, &body);
-            seal.close(Kind::Policy, sector_offset(&layout, 0), &mut record);
+            let record = seal.record(Kind::Policy, sector_offset(&layout, 0), SECTOR_BYTES, &body);
             let found = Stored::decode(&seal, &layout, &record);
             prop_assert_eq!(found.corruption.is_some(), mode > 3);
             prop_assert_eq!(found.policy.silence, mode <= 3 && body[11] == 1);

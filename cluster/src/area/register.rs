@@ -4,11 +4,11 @@
 //! acknowledged write is never lost.
 
 use zerocopy::byteorder::big_endian::{U32, U64};
-use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
+use zerocopy::{FromBytes, FromZeros, Immutable, IntoBytes, KnownLayout};
 
 use super::descriptor::{NodeDescriptor, RawNodeDescriptor};
 use super::layout::{REGISTER_BYTES, SECTOR_BYTES};
-use super::seal::{Flaw, Kind, Seal, unsealed_record};
+use super::seal::{Flaw, Kind, Seal};
 use crate::epoch::{Epoch, FencingConfirmation, MEMBER_COUNT_MAX, Victim};
 use crate::id::{Generation, NodeId, Nonce, SLOT_COUNT_MAX, SlotNo, SlotSet};
 use crate::paxos;
@@ -33,11 +33,11 @@ pub struct RegisterRecord {
 impl RegisterRecord {
     /// The register of a slot that was never written.
     #[must_use]
-    pub const fn empty() -> Self {
+    pub fn empty() -> Self {
         Self {
             sequence: 0,
             nonce: Nonce(0),
-            descriptor: NodeDescriptor::empty(),
+            descriptor: NodeDescriptor::default(),
             paxos: paxos::Register::empty(0),
             decided: Epoch::none(Lease::DEFAULT),
         }
@@ -83,9 +83,7 @@ impl RegisterRecord {
             decided: RawEpoch::from(&self.decided),
             descriptor: self.descriptor.to_raw(),
         };
-        let mut record = unsealed_record(REGISTER_BYTES, &raw);
-        seal.close(Kind::Register, offset, &mut record);
-        record
+        seal.record(Kind::Register, offset, REGISTER_BYTES, raw.as_bytes())
     }
 
     /// Decodes the copy that was read at `offset` in the area.
@@ -170,11 +168,8 @@ const _: () = assert!(size_of::<RawRegister>() == 7592);
 
 impl From<&Epoch> for RawEpoch {
     fn from(epoch: &Epoch) -> Self {
-        let unused_member = RawMember { slot: 0, is_leaving: 0, pad: [0; 2], generation: 0.into(), nonce: 0.into() };
-        let unused_victim =
-            RawVictim { slot: 0, confirmation: 0, recoverer: 0, pad: 0, generation: 0.into(), nonce: 0.into() };
-        let mut members = [unused_member; MEMBER_COUNT_MAX];
-        let mut victims = [unused_victim; SLOT_COUNT_MAX];
+        let mut members = [RawMember::new_zeroed(); MEMBER_COUNT_MAX];
+        let mut victims = [RawVictim::new_zeroed(); SLOT_COUNT_MAX];
         for (raw, node) in members.iter_mut().zip(&epoch.members) {
             *raw = RawMember {
                 slot: node.slot.0,

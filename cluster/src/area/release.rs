@@ -6,6 +6,7 @@ use block::device::DeviceError;
 use super::Area;
 use super::heartbeat::Heartbeat;
 use super::layout::SECTOR_BYTES;
+use super::seal::padded;
 use crate::id::NodeId;
 
 /// The size of a stored version.
@@ -28,11 +29,7 @@ impl LunfsVersion {
     /// The version of this program.
     #[must_use]
     pub(crate) fn own() -> Self {
-        let mut bytes = [0; VERSION_BYTES];
-        for (to, from) in bytes.iter_mut().zip(OWN.bytes()) {
-            *to = from;
-        }
-        Self(bytes)
+        Self(padded(OWN.as_bytes()))
     }
 
     /// The version at the end of a valid join request or heartbeat.

@@ -9,7 +9,7 @@ use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
 use super::Area;
 use super::layout::{Layout, RING_BYTES, SECTOR_BYTES};
-use super::seal::{Flaw, Kind, SEAL_BYTES, Seal, unsealed_record};
+use super::seal::{Flaw, Kind, SEAL_BYTES, Seal, padded};
 use crate::epoch::FencingConfirmation;
 use crate::id::{Generation, NodeId, Nonce, SlotNo};
 
@@ -53,12 +53,7 @@ impl Entry {
     /// boundary.
     #[must_use]
     pub fn encode(&self, seal: &Seal, offset: u64) -> Vec<u8> {
-        let end = (0..=self.text.len().min(TEXT_BYTES_MAX)).rev().find(|end| self.text.is_char_boundary(*end));
-        let bytes = self.text.get(..end.unwrap_or(0)).unwrap_or_default().as_bytes();
-        let mut text = [0; TEXT_BYTES_MAX];
-        for (to, from) in text.iter_mut().zip(bytes) {
-            *to = *from;
-        }
+        let bytes = self.text.get(..self.text.floor_char_boundary(TEXT_BYTES_MAX)).unwrap_or_default().as_bytes();
         let raw = RawRingEntry {
             nonce: self.nonce.0.into(),
             sequence: self.sequence.into(),
@@ -66,11 +61,9 @@ impl Entry {
             text_bytes: U16::new(u16::try_from(bytes.len()).unwrap_or(0)),
             slot: self.slot.0,
             pad: [0; 9],
-            text,
+            text: padded(bytes),
         };
-        let mut record = unsealed_record(SECTOR_BYTES, &raw);
-        seal.close(Kind::Ring, offset, &mut record);
-        record
+        seal.record(Kind::Ring, offset, SECTOR_BYTES, raw.as_bytes())
     }
 
     /// Decodes the sector that was read at `offset` in the area.

@@ -14,8 +14,7 @@ use super::Area;
 use super::descriptor::NAME_BYTES_MAX;
 use super::layout::{Layout, SECTOR_BYTES};
 use super::release::{LunfsVersion, VERSION_BYTES};
-use super::seal::Kind;
-use super::seal::SEAL_BYTES;
+use super::seal::{Kind, SEAL_BYTES, padded};
 use super::survey::range;
 use crate::epoch::{Epoch, MEMBER_COUNT_MAX};
 use crate::id::{Generation, NodeId, SlotNo};
@@ -126,14 +125,6 @@ pub struct Roster {
     scrub: Option<CompletedScrub>,
 }
 
-fn padded(name: &str) -> [u8; NAME_BYTES_MAX] {
-    let mut bytes = [0; NAME_BYTES_MAX];
-    for (to, from) in bytes.iter_mut().zip(name.bytes()) {
-        *to = from;
-    }
-    bytes
-}
-
 impl Roster {
     /// Takes the newer entry of each name.
     pub fn merge(&mut self, other: &Self) {
@@ -237,13 +228,13 @@ impl Roster {
             state: entry.state as u8,
             pad: [0; 10],
             version: entry.version.0,
-            name: padded(name),
+            name: padded(name.as_bytes()),
         };
         let mut body = self.entries.iter().map(raw).collect::<Vec<_>>().as_bytes().to_vec();
         if let Some(CompletedScrub { number, time_s, bad_blocks, node }) = &self.scrub {
             let [number, time_s, bad_blocks] = [*number, *time_s, *bad_blocks].map(U64::new);
             body.resize(ENTRIES_BYTES, 0);
-            body.extend(RawScrub { number, time_s, bad_blocks, node: padded(node) }.as_bytes());
+            body.extend(RawScrub { number, time_s, bad_blocks, node: padded(node.as_bytes()) }.as_bytes());
         }
         body
     }
@@ -327,10 +318,8 @@ impl Area {
         // The only valid copy is overwritten last.
         outdated.sort_by_key(|(_, copy)| !copy.entries.is_empty());
         for (copy, _) in &outdated {
-            let mut record = [vec![0; SEAL_BYTES], merged.encode()].concat();
-            record.resize(range(0, COPY_BYTES).end, 0);
-            header.seal.close(Kind::Roster, copy_offset(&header.layout, *copy), &mut record);
-            self.write(copy_offset(&header.layout, *copy), &record).await?;
+            let offset = copy_offset(&header.layout, *copy);
+            self.write(offset, &header.seal.record(Kind::Roster, offset, COPY_BYTES, &merged.encode())).await?;
         }
         Ok(!outdated.is_empty())
     }

@@ -141,12 +141,14 @@ impl Seal {
         bytes.copy_from_slice(head.as_bytes());
         let crc = crc32c::crc32c(record);
         let mac = self.mac(record);
-        if let Some(field) = record.get_mut(CRC_AT..CRC_AT + 4) {
-            field.copy_from_slice(U32::new(crc).as_bytes());
-        }
-        if let Some(field) = record.get_mut(MAC_AT..MAC_AT + 16) {
-            field.copy_from_slice(&mac);
-        }
+        RawSeal { crc32c: crc.into(), mac, ..head }.write_to_prefix(record).ok();
+    }
+
+    /// Builds the sealed record of `len` bytes that holds `body` and belongs at `offset` in the area.
+    pub(crate) fn record(&self, kind: Kind, offset: u64, len: u64, body: &[u8]) -> Vec<u8> {
+        let mut record = unsealed_record(len, body);
+        self.close(kind, offset, &mut record);
+        record
     }
 
     /// Verifies the seal of `record`, which was read at `offset` in the area, and returns the bytes after the seal.
@@ -200,12 +202,14 @@ pub(crate) fn check_form(kind: Kind, record: &[u8]) -> Result<(RawSeal, &[u8]), 
     Ok((head, body))
 }
 
-/// Builds an unsealed record of `len` bytes: space for the seal, then `body`, then zeroes.
-pub(crate) fn unsealed_record<T: IntoBytes + Immutable>(len: u64, body: &T) -> Vec<u8> {
-    let mut record = vec![0; usize::try_from(len).unwrap_or(0)];
-    let body = body.as_bytes();
-    if let Some(destination) = record.get_mut(SEAL_BYTES..SEAL_BYTES + body.len()) {
-        destination.copy_from_slice(body);
-    }
+/// Builds an unsealed record of `len` bytes: space for the seal, then as much of `body` as fits, then zeroes.
+pub(crate) fn unsealed_record(len: u64, body: &[u8]) -> Vec<u8> {
+    let mut record = [&[0; SEAL_BYTES], body].concat();
+    record.resize(usize::try_from(len).unwrap_or(0), 0);
     record
+}
+
+/// As much of `bytes` as fits into a field, followed by zeroes.
+pub(super) fn padded<const N: usize>(bytes: &[u8]) -> [u8; N] {
+    std::array::from_fn(|index| bytes.get(index).copied().unwrap_or(0))
 }

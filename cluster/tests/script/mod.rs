@@ -104,7 +104,7 @@ pub fn config(number: u8, fences: Fences) -> Config {
             addresses: Vec::new(),
             host,
             fences,
-            ..NodeDescriptor::empty()
+            ..NodeDescriptor::default()
         },
         seed: u64::from(number) + 1,
         has_agent: fences.has(Fences::AGENT),

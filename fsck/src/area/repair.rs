@@ -35,7 +35,7 @@ pub(crate) fn repair(
             let keys = block_on(area.keys()).map_err(|error| Error::Undecided(error.to_string()))?;
             let has_directory_quotas =
                 block_on(area.has_directory_quotas()).map_err(|error| Error::Undecided(error.to_string()))?;
-            write(area.extent().offset_bytes + at, &keys.encode_as(area.header(), *at, has_directory_quotas))?;
+            write(area.extent().offset_bytes + at, &keys.encode(area.header(), *at, has_directory_quotas))?;
         }
         let action =
             Action::new(Risk::Safe, "restore-area-header", "restore the cluster area header from its other copy");

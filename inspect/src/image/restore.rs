@@ -24,7 +24,7 @@ pub async fn write(image: impl Read, device: &dyn BlockDevice, is_blank: bool) -
     while let Some(frame) = reader.next()? {
         match frame {
             Frame::Area(mut copy) => {
-                area::copy::detach(&mut copy.bytes, &mut copy.pointer, area::random_key());
+                area::copy::detach(&mut copy.bytes, &mut copy.pointer, None, area::random_key());
                 put(device, copy.offset_bytes, IoBuf::copied_from(&copy.bytes)).await?;
                 put(device, POINTER_BYTES, IoBuf::copied_from(&copy.pointer)).await?;
             }

@@ -82,6 +82,6 @@ async fn read_area(device: &Arc<dyn BlockDevice>, volume: &Volume) -> anyhow::Re
     let Some(layout) = extent.layout(device.geometry().size_bytes) else { return Ok(None) };
     let mut bytes = device.read(extent.offset_bytes, IoBuf::zeroed(usize::try_from(layout.len)?)).await?.to_vec();
     let mut pointer = device.read(POINTER_BYTES, IoBuf::zeroed(POINTER_SECTOR_BYTES)).await?.to_vec();
-    area::copy::detach(&mut bytes, &mut pointer, [0; 32]);
+    area::copy::detach(&mut bytes, &mut pointer, None, [0; 32]);
     Ok(Some(AreaCopy { offset_bytes: extent.offset_bytes, pointer, bytes }))
 }

@@ -277,7 +277,7 @@ mod tests {
             reachable: SlotSet(0),
             epoch: 1,
             latency: Span(0),
-            descriptor: NodeDescriptor { name: "other".to_owned(), ..NodeDescriptor::empty() },
+            descriptor: NodeDescriptor { name: "other".to_owned(), ..NodeDescriptor::default() },
         };
         area.write(offset, &heartbeat.encode(seal, offset)).await.unwrap();
     }

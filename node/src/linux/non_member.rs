@@ -177,7 +177,7 @@ mod tests {
             reachable: SlotSet::default(),
             epoch: 1,
             latency: Span(0),
-            descriptor: NodeDescriptor::empty(),
+            descriptor: NodeDescriptor::default(),
         };
         let offset = area.header().layout.slot(SlotNo(0));
         area.write(offset, &last_heartbeat.encode(&area.header().seal, offset)).await.unwrap();

@@ -140,7 +140,7 @@ fn a_node_joins_and_completes_a_rotation_that_stopped_at_any_step() {
         // The last step has reached one copy of the header and torn the other, and no member was prompted.
         let offsets = [0, header.layout.header_b];
         let (whole, torn) = (offsets[stop % 2], offsets[1 - stop % 2]);
-        site.runtime.block_on(site.area.write(whole, &steps[stop].encode(header, whole))).unwrap();
+        site.runtime.block_on(site.area.write(whole, &steps[stop].encode(header, whole, false))).unwrap();
         site.runtime.block_on(site.area.write(torn, &[0xff; 4096])).unwrap();
         let shown: serde_json::Value = lunfs("key show --json", survivor.dir()).ok().stdout.parse().unwrap();
         assert_eq!(shown["complete"], stop == 2);

@@ -234,7 +234,7 @@ impl FencingMember {
         let first_epoch = self.inspect(|node| node.membership().epoch().number);
         tracing::warn!(node = %name, "fencing test started");
         let tester = self.inspect(|node| node.membership().member());
-        let requested = area.set_test_request_by(tester, Some(request), awaits_reboot).await;
+        let requested = area.set_test_request(tester, request, awaits_reboot).await;
         let waited = match requested {
             Ok(()) => tokio::time::timeout(limit, self.wait_for_recovery(victim.node, awaits_reboot)).await,
             Err(ref error) => Ok(Err(format!("cannot write the request: {error}"))),
@@ -266,7 +266,7 @@ impl FencingMember {
             Ok((stopped_at, observed, method, fenced_at))
         };
         let outcome = outcome.await;
-        area.set_test_request(None).await.map_err(|error| disk_failed(&error))?;
+        area.withdraw_test_request().await.map_err(|error| disk_failed(&error))?;
         let (stopped_at, observed, method, fenced_at) = outcome?;
         let since_stop =
             |at: Instant| u64::try_from(at.saturating_duration_since(stopped_at).as_millis()).unwrap_or(u64::MAX);
@@ -327,7 +327,7 @@ impl FencingMember {
         if join_all(victim.descriptor.addresses.iter().map(ping)).await.iter().any(Result::is_ok) {
             return Ok(true);
         }
-        self.fencer.area.set_test_request(None).await?;
+        self.fencer.area.withdraw_test_request().await?;
         let started = Instant::now();
         while started.elapsed() < self.lease() + SETTLE {
             tokio::time::sleep(self.lease() / 5).await;

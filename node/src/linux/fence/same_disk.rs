@@ -31,7 +31,7 @@ fn sequences_seen_by<const N: usize>(pid: &str, area: &Area, nodes: [NodeId; N])
     let seal = area.header().seal.clone();
     let sectors = nodes.map(|node| area.header().layout.slot(node.slot));
     let offsets: Vec<u64> =
-        sectors.iter().map(|sector| area.device_offset(*sector, SECTOR_BYTES)).collect::<Option<_>>()?;
+        sectors.iter().map(|sector| area.extent().part(*sector, SECTOR_BYTES)).collect::<Option<_>>()?;
     let files = proc::open_files(pid).ok()?.into_iter();
     let (sender, seen) = mpsc::channel();
     // On a separate thread, which is abandoned if a read hangs.
