@@ -19,7 +19,8 @@ use parking_lot::Mutex;
 use tokio::runtime::Builder;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use transport::identity::{NodeId, VolumeId};
-use transport::mesh::{Config, Handler, Mesh, PeerEvent, ProtocolViolation};
+use transport::link::PeerEvent;
+use transport::mesh::{Config, Handler, Mesh, ProtocolViolation};
 use transport::secure::{Credentials, PreSharedKey};
 
 const SEAL: Seal = Seal { cluster: [3; 16], key: [4; 32] };
@@ -46,11 +47,11 @@ async fn wait_for_event<T>(outputs: &mut UnboundedReceiver<Output>, wanted: impl
 struct FaultyPeer(UnboundedSender<PeerEvent>);
 
 impl Handler for FaultyPeer {
-    fn message(&self, _: &Mesh, _: NodeId, _: &Bytes) -> Result<(), ProtocolViolation> {
+    fn message(&self, _: NodeId, _: &Bytes) -> Result<(), ProtocolViolation> {
         Ok(())
     }
 
-    fn event(&self, _: &Mesh, event: PeerEvent) {
+    fn event(&self, event: PeerEvent) {
         let _: Result<(), _> = self.0.send(event);
     }
 }

@@ -8,8 +8,8 @@
 use std::error::Error;
 use std::io;
 use std::net::SocketAddr;
-use std::sync::Arc;
 use std::sync::mpsc;
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -18,7 +18,8 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::Notify;
 use transport::identity::{NodeId, VolumeId};
-use transport::mesh::{Config, Handler, Mesh, PeerEvent, ProtocolViolation};
+use transport::link::PeerEvent;
+use transport::mesh::{Config, Handler, Mesh, ProtocolViolation};
 use transport::secure::{Credentials, PreSharedKey};
 
 /// Round trips per round: few, so that many rounds run undisturbed on a busy machine.
@@ -38,26 +39,28 @@ fn any_port() -> SocketAddr {
 }
 
 /// Returns each message to its sender.
-struct Echo;
+#[derive(Default)]
+struct Echo(OnceLock<Mesh>);
 
 impl Handler for Echo {
-    fn message(&self, mesh: &Mesh, from: NodeId, message: &Bytes) -> Result<(), ProtocolViolation> {
+    fn message(&self, from: NodeId, message: &Bytes) -> Result<(), ProtocolViolation> {
+        let mesh = self.0.wait();
         mesh.send(from, message.clone()).map_err(|error| ProtocolViolation { why: error.to_string() })
     }
 
-    fn event(&self, _: &Mesh, _: PeerEvent) {}
+    fn event(&self, _: PeerEvent) {}
 }
 
 /// Wakes the task that waits for the reply.
 struct ReplyNotifier(Notify);
 
 impl Handler for ReplyNotifier {
-    fn message(&self, _: &Mesh, _: NodeId, _: &Bytes) -> Result<(), ProtocolViolation> {
+    fn message(&self, _: NodeId, _: &Bytes) -> Result<(), ProtocolViolation> {
         self.0.notify_one();
         Ok(())
     }
 
-    fn event(&self, _: &Mesh, _: PeerEvent) {}
+    fn event(&self, _: PeerEvent) {}
 }
 
 async fn echo_bare(listener: TcpListener) -> io::Result<()> {
@@ -74,7 +77,9 @@ async fn echo_bare(listener: TcpListener) -> io::Result<()> {
 fn serve(addresses: &mpsc::Sender<(SocketAddr, SocketAddr)>) -> Result<(), Box<dyn Error>> {
     runtime()?.block_on(async {
         let listener = TcpListener::bind(any_port()).await?;
-        let mesh = Mesh::start(config(2), any_port(), Arc::new(Echo)).await?;
+        let echo = Arc::new(Echo::default());
+        let mesh = Mesh::start(config(2), any_port(), Arc::<Echo>::clone(&echo)).await?;
+        echo.0.get_or_init(|| mesh.clone());
         addresses.send((listener.local_addr()?, mesh.local_address()))?;
         Ok(echo_bare(listener).await?)
     })

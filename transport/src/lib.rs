@@ -28,16 +28,17 @@
 //! use bytes::Bytes;
 //! use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 //! use transport::identity::{NodeId, VolumeId};
-//! use transport::mesh::{Config, Handler, Mesh, PeerEvent, ProtocolViolation};
+//! use transport::link::PeerEvent;
+//! use transport::mesh::{Config, Handler, Mesh, ProtocolViolation};
 //! use transport::secure::{Credentials, PreSharedKey};
 //!
 //! struct Inbox(UnboundedSender<Bytes>);
 //!
 //! impl Handler for Inbox {
-//!     fn message(&self, _: &Mesh, _: NodeId, message: &Bytes) -> Result<(), ProtocolViolation> {
+//!     fn message(&self, _: NodeId, message: &Bytes) -> Result<(), ProtocolViolation> {
 //!         self.0.send(message.clone()).map_err(|_| ProtocolViolation { why: "no receiver".to_owned() })
 //!     }
-//!     fn event(&self, _: &Mesh, _: PeerEvent) {}
+//!     fn event(&self, _: PeerEvent) {}
 //! }
 //!
 //! # #[tokio::main(flavor = "current_thread")]

@@ -6,7 +6,7 @@
 //! * While neither node loses its state, each message arrives exactly once and in the order of sending, however often
 //!   and at whatever byte the connection breaks.
 //! * A message reaches only the generation of the peer that it was sent to.
-//! * When a stream ends prematurely, both drivers are notified ([`Output::Ended`]). No message of it arrives later.
+//! * When a stream ends prematurely, both drivers are notified ([`PeerEvent::Ended`]). No message of it arrives later.
 //! * This module does no I/O and reads no clock. Its memory is bounded by [`Config::queue_bytes_max`] and one frame.
 //!
 //! # Protocol
@@ -104,16 +104,28 @@ pub enum Output {
         /// The message. It shares the frame's memory.
         bytes: Bytes,
     },
-    /// The stream has a connection.
+    /// An event to deliver.
+    Event(PeerEvent),
+    /// The driver must write the frames that [`Link::poll_frame`] still returns, and then close the connection.
+    Close {
+        /// The cause.
+        reason: Reason,
+    },
+}
+
+/// A change in the connection or stream to a peer.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum PeerEvent {
+    /// There is a connection.
     Up {
         /// The node at the other end.
         peer: NodeId,
-        /// Protocol version for as long as this connection lasts.
+        /// Protocol version until the next `Down`.
         version: u16,
         /// Whether an existing stream continues. Otherwise a new one begins.
         resumed: bool,
     },
-    /// The stream has lost its connection. Messages sent meanwhile wait in the queue.
+    /// The connection is lost. Messages sent meanwhile wait in the queue, as far as it has space.
     Down {
         /// The node that was at the other end.
         peer: NodeId,
@@ -128,10 +140,13 @@ pub enum Output {
         /// How many messages had not been acknowledged.
         unacknowledged: usize,
     },
-    /// The driver must write the frames that [`Link::poll_frame`] still returns, and then close the connection.
-    Close {
-        /// The cause.
-        reason: Reason,
+    /// Connecting to the peer has failed, or one side has rejected the connection. The driver reports this, once for
+    /// each new reason.
+    Unreachable {
+        /// The peer.
+        peer: NodeId,
+        /// A description of the failure.
+        why: String,
     },
 }
 
@@ -360,7 +375,7 @@ impl Link {
 
     fn disconnect(&mut self, reason: Reason) {
         if self.is_up() {
-            self.outputs.push_back(Output::Down { peer: self.peer, reason });
+            self.outputs.push_back(Output::Event(PeerEvent::Down { peer: self.peer, reason }));
         }
         self.connection = ConnectionState::None;
         self.hello_due = false;
@@ -377,7 +392,7 @@ impl Link {
             return;
         }
         if self.is_up() {
-            self.outputs.push_back(Output::Down { peer: self.peer, reason: reason.clone() });
+            self.outputs.push_back(Output::Event(PeerEvent::Down { peer: self.peer, reason: reason.clone() }));
         }
         self.connection = ConnectionState::Closing { explanation };
         self.outputs.push_back(Output::Close { reason });

@@ -153,13 +153,13 @@ impl Simulation {
                     }
                     end.received = Some(label);
                 }
-                Output::Ended { .. } => {
+                Output::Event(PeerEvent::Ended { .. }) => {
                     end.stream += 1;
                     end.sent = 0;
                     end.last_ended_stream = end.received.take().map_or(end.last_ended_stream, |label| label.stream);
                 }
                 Output::Close { .. } => closing = true,
-                Output::Up { .. } | Output::Down { .. } => {}
+                Output::Event(_) => {}
             }
         }
         if closing {

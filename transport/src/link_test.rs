@@ -62,8 +62,8 @@ const fn node_ids(a: &Link, b: &Link) -> (NodeId, NodeId) {
 fn pair() -> (Link, Link) {
     let (mut a, mut b) = (Link::new(config(), 10, B), Link::new(config(), 20, A));
     let (outputs_a, outputs_b) = connect(&mut a, &mut b, START);
-    assert_eq!(outputs_a, [Output::Up { peer: B, version: 1, resumed: false }]);
-    assert_eq!(outputs_b, [Output::Up { peer: A, version: 1, resumed: false }]);
+    assert_eq!(outputs_a, [Output::Event(PeerEvent::Up { peer: B, version: 1, resumed: false })]);
+    assert_eq!(outputs_b, [Output::Event(PeerEvent::Up { peer: A, version: 1, resumed: false })]);
     (a, b)
 }
 
@@ -143,12 +143,12 @@ fn reconnect_resends_only_lost_messages() {
     a.send(B, Bytes::from("lost")).unwrap();
     assert_eq!(frames(&mut a, START).len(), 1);
     a.handle(Input::Disconnected, START);
-    assert_eq!(outputs(&mut a), [Output::Down { peer: B, reason: Reason::Broken }]);
+    assert_eq!(outputs(&mut a), [Output::Event(PeerEvent::Down { peer: B, reason: Reason::Broken })]);
     a.send(B, Bytes::from("later")).unwrap();
 
     let (outputs_a, outputs_b) = connect(&mut a, &mut b, START);
-    assert_eq!(outputs_a, [Output::Up { peer: B, version: 1, resumed: true }]);
-    assert_eq!(outputs_b.last(), Some(&Output::Up { peer: A, version: 1, resumed: true }));
+    assert_eq!(outputs_a, [Output::Event(PeerEvent::Up { peer: B, version: 1, resumed: true })]);
+    assert_eq!(outputs_b.last(), Some(&Output::Event(PeerEvent::Up { peer: A, version: 1, resumed: true })));
     let sent = frames(&mut a, START);
     assert_eq!(texts(&deliver(&mut b, sent, START)), [&b"lost"[..], b"later"]);
 }
@@ -157,8 +157,8 @@ fn reconnect_resends_only_lost_messages() {
 fn the_newest_common_version_is_used() {
     let (mut a, mut b) = (Link::new(with_versions(2..=5), 1, B), Link::new(with_versions(3..=9), 1, A));
     let (outputs_a, outputs_b) = connect(&mut a, &mut b, START);
-    assert_eq!(outputs_a, [Output::Up { peer: B, version: 5, resumed: false }]);
-    assert_eq!(outputs_b, [Output::Up { peer: A, version: 5, resumed: false }]);
+    assert_eq!(outputs_a, [Output::Event(PeerEvent::Up { peer: B, version: 5, resumed: false })]);
+    assert_eq!(outputs_b, [Output::Event(PeerEvent::Up { peer: A, version: 5, resumed: false })]);
 }
 
 #[test]
@@ -181,12 +181,12 @@ fn restart_of_peer_ends_the_stream() {
     assert_eq!(
         outputs_a,
         [
-            Output::Down { peer: B, reason: Reason::Replaced },
-            Output::Ended { peer: B, unacknowledged: 1 },
-            Output::Up { peer: B, version: 1, resumed: false }
+            Output::Event(PeerEvent::Down { peer: B, reason: Reason::Replaced }),
+            Output::Event(PeerEvent::Ended { peer: B, unacknowledged: 1 }),
+            Output::Event(PeerEvent::Up { peer: B, version: 1, resumed: false })
         ]
     );
-    assert_eq!(outputs_b, [Output::Up { peer: A, version: 1, resumed: false }]);
+    assert_eq!(outputs_b, [Output::Event(PeerEvent::Up { peer: A, version: 1, resumed: false })]);
     a.send(B, Bytes::from("new")).unwrap();
     let sent = frames(&mut a, START);
     assert_eq!(texts(&deliver(&mut b, sent, START)), [b"new"]);
@@ -202,7 +202,7 @@ fn a_message_never_reaches_the_next_generation() {
     b.handle(Input::Connected { peer: A }, START);
     let hello = frames(&mut b, START);
     let emitted = deliver(&mut a, hello, START);
-    assert!(emitted.contains(&Output::Ended { peer: B, unacknowledged: 1 }), "{emitted:?}");
+    assert!(emitted.contains(&Output::Event(PeerEvent::Ended { peer: B, unacknowledged: 1 })), "{emitted:?}");
     let sent = frames(&mut a, START);
     assert!(texts(&deliver(&mut b, sent, START)).is_empty());
     assert_eq!(a.send(B, Bytes::from("too late")), Err(SendError::Gone));
@@ -241,7 +241,7 @@ fn delayed_connection_is_closed_and_stream_resumes() {
     let emitted = deliver(&mut b, late, START);
     assert_eq!(emitted.last(), Some(&Output::Close { reason: Reason::Replaced }));
     let (_, outputs_b) = connect(&mut a, &mut b, START);
-    assert_eq!(outputs_b.last(), Some(&Output::Up { peer: A, version: 1, resumed: true }));
+    assert_eq!(outputs_b.last(), Some(&Output::Event(PeerEvent::Up { peer: A, version: 1, resumed: true })));
 }
 
 #[test]
@@ -252,7 +252,7 @@ fn an_older_session_is_refused() {
     assert_eq!(refusal(&outputs_a), "rejected: this node has seen a newer session of node 2 (generation 9)");
     assert_eq!(refusal(&outputs_old), "rejected: node 1 (generation 5) has seen a newer session of this node");
     assert_eq!(old.session(), 21);
-    assert!(!outputs_a.iter().any(|output| matches!(output, Output::Ended { .. })));
+    assert!(!outputs_a.iter().any(|output| matches!(output, Output::Event(PeerEvent::Ended { .. }))));
 }
 
 #[test]
@@ -261,8 +261,8 @@ fn expecting_a_newer_generation_ends_the_stream() {
     let next = NodeId { generation: 10, ..B };
     a.handle(Input::Expected { peer: next }, START);
     let emitted = outputs(&mut a);
-    assert_eq!(emitted.first(), Some(&Output::Down { peer: B, reason: Reason::Superseded }));
-    assert_eq!(emitted.last(), Some(&Output::Ended { peer: B, unacknowledged: 0 }));
+    assert_eq!(emitted.first(), Some(&Output::Event(PeerEvent::Down { peer: B, reason: Reason::Superseded })));
+    assert_eq!(emitted.last(), Some(&Output::Event(PeerEvent::Ended { peer: B, unacknowledged: 0 })));
     assert_eq!(a.peer(), next);
 }
 
@@ -276,8 +276,8 @@ fn reset_session_advances_past_the_one_known_to_the_peer() {
     b.handle(Input::Disconnected, START);
     outputs(&mut b);
     let (outputs_a, outputs_b) = connect(&mut a, &mut b, START);
-    assert_eq!(outputs_a, [Output::Up { peer: B, version: 1, resumed: false }]);
-    assert_eq!(outputs_b.last(), Some(&Output::Up { peer: A, version: 1, resumed: false }));
+    assert_eq!(outputs_a, [Output::Event(PeerEvent::Up { peer: B, version: 1, resumed: false })]);
+    assert_eq!(outputs_b.last(), Some(&Output::Event(PeerEvent::Up { peer: A, version: 1, resumed: false })));
 }
 
 #[test]
@@ -293,13 +293,13 @@ fn protocol_violation_ends_the_stream_on_both_sides_and_the_next_one_works() {
     a.handle(Input::ProtocolViolation { why: "no such lock mode: 77".into() }, START);
     let emitted = outputs(&mut a);
     assert!(texts(&emitted).is_empty(), "what stood behind it is gone");
-    assert_eq!(emitted.last(), Some(&Output::Ended { peer: B, unacknowledged: 0 }));
+    assert_eq!(emitted.last(), Some(&Output::Event(PeerEvent::Ended { peer: B, unacknowledged: 0 })));
     let refusal_frames = frames(&mut a, START);
     assert_eq!(refusal(&deliver(&mut b, refusal_frames, START)), "rejected by the peer: no such lock mode: 77");
 
     let (outputs_a, outputs_b) = connect(&mut a, &mut b, START);
-    assert_eq!(outputs_a, [Output::Up { peer: B, version: 1, resumed: false }]);
-    assert!(outputs_b.contains(&Output::Ended { peer: A, unacknowledged: 2 }), "{outputs_b:?}");
+    assert_eq!(outputs_a, [Output::Event(PeerEvent::Up { peer: B, version: 1, resumed: false })]);
+    assert!(outputs_b.contains(&Output::Event(PeerEvent::Ended { peer: A, unacknowledged: 2 })), "{outputs_b:?}");
     b.send(A, Bytes::from("sense")).unwrap();
     let sent = frames(&mut b, START);
     assert_eq!(texts(&deliver(&mut a, sent, START)), [b"sense"]);
@@ -330,7 +330,10 @@ fn peer_without_frames_times_out() {
         frames(&mut a, now);
     }
     let reason = Reason::Silent(Duration::from_secs(1));
-    assert_eq!(outputs(&mut a), [Output::Down { peer: B, reason: reason.clone() }, Output::Close { reason }]);
+    assert_eq!(
+        outputs(&mut a),
+        [Output::Event(PeerEvent::Down { peer: B, reason: reason.clone() }), Output::Close { reason }]
+    );
 }
 
 #[test]
@@ -397,8 +400,8 @@ fn peer_that_lost_state_but_kept_its_session_is_refused_and_the_next_stream_work
     let (outputs_a, _) = connect(&mut a, &mut b, START);
     assert!(refusal(&outputs_a).contains("has lost the state of its session"), "{outputs_a:?}");
     let (outputs_a, outputs_b) = connect(&mut a, &mut b, START);
-    assert_eq!(outputs_a, [Output::Up { peer: B, version: 1, resumed: true }]);
-    assert_eq!(outputs_b, [Output::Up { peer: A, version: 1, resumed: false }]);
+    assert_eq!(outputs_a, [Output::Event(PeerEvent::Up { peer: B, version: 1, resumed: true })]);
+    assert_eq!(outputs_b, [Output::Event(PeerEvent::Up { peer: A, version: 1, resumed: false })]);
     b.send(A, Bytes::from("new")).unwrap();
     let sent = frames(&mut b, START);
     assert_eq!(texts(&deliver(&mut a, sent, START)), [b"new"]);
@@ -417,11 +420,18 @@ fn a_peer_that_has_gone_back_in_time_is_refused_and_the_stream_stays() {
         for _ in 0..2 {
             let (outputs_a, outputs_b) = connect(&mut a, &mut snapshot, START);
             assert!(refusal(if is_sender { &outputs_b } else { &outputs_a }).contains("has gone back in time"));
-            assert!(!outputs_a.iter().any(|output| matches!(output, Output::Ended { .. })), "{outputs_a:?}");
+            assert!(
+                !outputs_a.iter().any(|output| matches!(output, Output::Event(PeerEvent::Ended { .. }))),
+                "{outputs_a:?}"
+            );
         }
         // The original of a clone continues.
         b.hello_count = snapshot.hello_count;
-        assert!(connect(&mut a, &mut b, START).0.contains(&Output::Up { peer: B, version: 1, resumed: true }));
+        assert!(connect(&mut a, &mut b, START).0.contains(&Output::Event(PeerEvent::Up {
+            peer: B,
+            version: 1,
+            resumed: true
+        })));
     }
 }
 

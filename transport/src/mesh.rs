@@ -33,7 +33,7 @@ use tokio::task::AbortHandle;
 use tokio::time::Instant;
 
 use crate::identity::NodeId;
-use crate::link::{self, Link, Reason, SendError};
+use crate::link::{self, Link, PeerEvent, SendError};
 use crate::secure::Credentials;
 use keys::AcceptedKeys;
 use peer::PeerHandle;
@@ -88,41 +88,6 @@ impl Config {
     }
 }
 
-/// A change in the connection or stream to a peer.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub enum PeerEvent {
-    /// There is a connection.
-    Up {
-        /// The node at the other end.
-        peer: NodeId,
-        /// Protocol version until the next `Down`.
-        version: u16,
-        /// Whether an existing stream continues. Otherwise a new one begins.
-        resumed: bool,
-    },
-    /// The connection is lost. Messages sent meanwhile wait in the queue, as far as it has space.
-    Down {
-        /// The node that was at the other end.
-        peer: NodeId,
-        /// The cause.
-        reason: Reason,
-    },
-    /// The stream has ended: see [`link::Output::Ended`].
-    Ended {
-        /// The peer of the stream.
-        peer: NodeId,
-        /// How many messages had not been acknowledged.
-        unacknowledged: usize,
-    },
-    /// Connecting to the peer has failed, or one side has rejected the connection. Reported once for each new reason.
-    Unreachable {
-        /// The peer.
-        peer: NodeId,
-        /// A description of the failure.
-        why: String,
-    },
-}
-
 /// A handler's rejection of a message. The sender gets the explanation, and its stream ends.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ProtocolViolation {
@@ -138,10 +103,10 @@ pub trait Handler: Send + Sync + 'static {
     ///
     /// # Errors
     /// [`ProtocolViolation`]: the message violates the protocol that runs over the stream.
-    fn message(&self, mesh: &Mesh, from: NodeId, message: &Bytes) -> Result<(), ProtocolViolation>;
+    fn message(&self, from: NodeId, message: &Bytes) -> Result<(), ProtocolViolation>;
 
     /// Handles an event. Events are delivered in order with the messages of their peer.
-    fn event(&self, mesh: &Mesh, event: PeerEvent);
+    fn event(&self, event: PeerEvent);
 
     /// Whether a new connection may carry its stream now. Otherwise it is closed, and both sides dial again.
     fn admits_connections(&self) -> bool {

@@ -9,8 +9,8 @@ use proptest::prelude::*;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use transport::identity::{NodeId, VolumeId};
-use transport::link::{HELLO_BYTES, Reason};
-use transport::mesh::{Mesh, PeerEvent};
+use transport::link::{HELLO_BYTES, PeerEvent, Reason};
+use transport::mesh::Mesh;
 use transport::secure::{ANSWER_BYTES, Credentials, Initiator, PreSharedKey, RECORD_OVERHEAD_BYTES, REQUEST_BYTES};
 
 use crate::nodes::{any_port, config, credentials, is_up, start};

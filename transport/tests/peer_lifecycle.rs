@@ -4,8 +4,8 @@
 use bytes::Bytes;
 use tokio::net::TcpListener;
 use transport::identity::NodeId;
-use transport::link::{MESSAGE_BYTES_MAX, SendError};
-use transport::mesh::{PeerError, PeerEvent};
+use transport::link::{MESSAGE_BYTES_MAX, PeerEvent, SendError};
+use transport::mesh::PeerError;
 use transport::secure::PreSharedKey;
 
 use crate::nodes;

@@ -14,7 +14,8 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Notify;
 use tokio::time::sleep;
 use transport::identity::NodeId;
-use transport::mesh::{Config, Handler, Mesh, PeerEvent, ProtocolViolation};
+use transport::link::PeerEvent;
+use transport::mesh::{Config, Handler, Mesh, ProtocolViolation};
 
 use crate::nodes::{any_port, config, start};
 
@@ -119,7 +120,7 @@ impl SequenceChecker {
 }
 
 impl Handler for SequenceChecker {
-    fn message(&self, _: &Mesh, _: NodeId, message: &Bytes) -> Result<(), ProtocolViolation> {
+    fn message(&self, _: NodeId, message: &Bytes) -> Result<(), ProtocolViolation> {
         let number = u64::from_le_bytes(*message.first_chunk().unwrap());
         let expected = self.next.fetch_add(1, Relaxed);
         if number != expected {
@@ -129,7 +130,7 @@ impl Handler for SequenceChecker {
         Ok(())
     }
 
-    fn event(&self, _: &Mesh, event: PeerEvent) {
+    fn event(&self, event: PeerEvent) {
         if matches!(event, PeerEvent::Ended { .. }) {
             self.wrong(format!("{event:?}"));
         }

@@ -14,7 +14,7 @@ use transport::secure::PreSharedKey;
 
 use super::ports;
 use crate::runtime::member;
-use crate::runtime::platform::{Mesh, Network, StreamHandler};
+use crate::runtime::platform::{Mesh, Network};
 
 /// How many ephemeral ports are tried, because one that is free for TCP may be in use for UDP.
 const TRIES: usize = 20;
@@ -89,27 +89,11 @@ impl Network for Sockets {
         Box::pin(self.datagrams.recv_from(buffer))
     }
 
-    fn listen(&self, config: mesh::Config, handler: Arc<dyn StreamHandler>) -> io::Result<Arc<dyn Mesh>> {
+    fn listen(&self, config: mesh::Config, handler: Arc<dyn mesh::Handler>) -> io::Result<Arc<dyn Mesh>> {
         let _entered = self.runtime.enter();
         let listener = tokio::net::TcpListener::from_std(self.listener.try_clone()?)?;
-        let mesh = mesh::Mesh::on(config, listener, Arc::new(HandlerAdapter(handler)))?;
+        let mesh = mesh::Mesh::on(config, listener, handler)?;
         Ok(Arc::new(TcpMesh { mesh, runtime: self.runtime.clone() }))
-    }
-}
-
-struct HandlerAdapter(Arc<dyn StreamHandler>);
-
-impl mesh::Handler for HandlerAdapter {
-    fn message(&self, _: &mesh::Mesh, from: NodeId, message: &Bytes) -> Result<(), mesh::ProtocolViolation> {
-        self.0.message(from, message)
-    }
-
-    fn event(&self, _: &mesh::Mesh, event: mesh::PeerEvent) {
-        self.0.event(event);
-    }
-
-    fn admits_connections(&self) -> bool {
-        self.0.admits_connections()
     }
 }
 

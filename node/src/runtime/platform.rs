@@ -17,7 +17,7 @@ use futures_util::FutureExt;
 use futures_util::future::{AbortHandle, BoxFuture, abortable};
 use transport::identity::NodeId;
 use transport::link::SendError;
-use transport::mesh::{Config, PeerError, PeerEvent, ProtocolViolation};
+use transport::mesh::{Config, Handler, PeerError};
 use transport::secure::PreSharedKey;
 
 use super::member::Member;
@@ -92,7 +92,7 @@ pub trait Network: Send + Sync + 'static {
     ///
     /// # Errors
     /// The port cannot be used.
-    fn listen(&self, config: Config, handler: Arc<dyn StreamHandler>) -> io::Result<Arc<dyn Mesh>>;
+    fn listen(&self, config: Config, handler: Arc<dyn Handler>) -> io::Result<Arc<dyn Mesh>>;
 }
 
 /// The streams of one incarnation. Each method has the contract of its counterpart in [`transport::mesh::Mesh`]. `room`
@@ -108,19 +108,6 @@ pub trait Mesh: Send + Sync + 'static {
     fn stop(&self);
     /// The default suits a mesh without authentication.
     fn set_keys(&self, _current: PreSharedKey, _other: Option<PreSharedKey>) {}
-}
-
-/// Receives what arrives on a [`Mesh`], as a [`transport::mesh::Handler`] does.
-pub trait StreamHandler: Send + Sync + 'static {
-    /// Handles a message.
-    ///
-    /// # Errors
-    /// The peer has violated the protocol.
-    fn message(&self, from: NodeId, message: &Bytes) -> Result<(), ProtocolViolation>;
-    /// Handles a change of a connection.
-    fn event(&self, event: PeerEvent);
-    /// Whether a new connection may carry its stream now.
-    fn admits_connections(&self) -> bool;
 }
 
 /// A step that the fencer must complete before the member's client handles the next event.

@@ -6,10 +6,10 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV6};
 use std::sync::{Arc, Weak};
 
 use futures_util::future::BoxFuture;
-use node::runtime::platform::{Mesh, Network, StreamHandler};
+use node::runtime::platform::{Mesh, Network};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
-use transport::mesh::Config;
+use transport::mesh::{Config, Handler};
 
 use super::executor::MS;
 use super::process::Process;
@@ -76,7 +76,7 @@ impl Network for Interface {
         })
     }
 
-    fn listen(&self, config: Config, handler: Arc<dyn StreamHandler>) -> io::Result<Arc<dyn Mesh>> {
+    fn listen(&self, config: Config, handler: Arc<dyn Handler>) -> io::Result<Arc<dyn Mesh>> {
         let streams = Streams::start(Arc::clone(&self.0), config, handler);
         *self.0.port.listener.lock() = Arc::downgrade(&streams);
         Ok(streams)

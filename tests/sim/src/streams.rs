@@ -7,12 +7,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use node::runtime::platform::{Mesh, StreamHandler};
+use node::runtime::platform::Mesh;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, mpsc};
 use transport::identity::NodeId;
 use transport::link::{Input, Link, Output, SendError};
-use transport::mesh::{Config, PeerError, PeerEvent};
+use transport::mesh::{Config, Handler, PeerError};
 
 use super::executor::{MS, Micros};
 use super::network::machine_at;
@@ -62,7 +62,7 @@ enum Packet {
 }
 
 impl Streams {
-    pub(super) fn start(process: Arc<Process>, config: Config, handler: Arc<dyn StreamHandler>) -> Arc<Self> {
+    pub(super) fn start(process: Arc<Process>, config: Config, handler: Arc<dyn Handler>) -> Arc<Self> {
         let state = Mutex::new(State { next_session: config.session_first, ..State::default() });
         let streams = Arc::new(Self { process, config, state, work: Notify::new() });
         streams.process.clock.spawn(Arc::clone(&streams).serve(handler));
@@ -81,7 +81,7 @@ impl Streams {
         Duration::from_micros(self.process.clock.now().0)
     }
 
-    async fn serve(self: Arc<Self>, handler: Arc<dyn StreamHandler>) {
+    async fn serve(self: Arc<Self>, handler: Arc<dyn Handler>) {
         while !self.state.lock().is_stopped {
             self.receive();
             while let Some(output) = self.next_output() {
@@ -91,9 +91,7 @@ impl Streams {
                             self.process.sim.fail(format!("node {from} violated the protocol: {}", violation.why));
                         }
                     }
-                    Output::Up { peer, version, resumed } => handler.event(PeerEvent::Up { peer, version, resumed }),
-                    Output::Down { peer, reason } => handler.event(PeerEvent::Down { peer, reason }),
-                    Output::Ended { peer, unacknowledged } => handler.event(PeerEvent::Ended { peer, unacknowledged }),
+                    Output::Event(event) => handler.event(event),
                     Output::Close { .. } => {}
                 }
             }

@@ -1,7 +1,7 @@
 //! Decides from the hellos which stream a connection carries, and ends streams.
 
 use super::wire::Hello;
-use super::{ConnectionState, Link, Output, Reason};
+use super::{ConnectionState, Link, Output, PeerEvent, Reason};
 use crate::identity::NodeId;
 
 impl Link {
@@ -69,13 +69,14 @@ impl Link {
         }
         self.connection = ConnectionState::Open;
         self.begun = true;
-        self.outputs.push_back(Output::Up { peer, version, resumed });
+        self.outputs.push_back(Output::Event(PeerEvent::Up { peer, version, resumed }));
     }
 
     /// Discards the state of the stream. The next stream is with `peer`.
     pub(super) fn end_stream(&mut self, peer: NodeId) {
         if self.begun || !self.queue.is_empty() {
-            self.outputs.push_back(Output::Ended { peer: self.peer, unacknowledged: self.queue.len() });
+            self.outputs
+                .push_back(Output::Event(PeerEvent::Ended { peer: self.peer, unacknowledged: self.queue.len() }));
         }
         if peer != self.peer {
             self.session_peer = 0;

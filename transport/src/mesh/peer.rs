@@ -13,11 +13,11 @@ use tokio::sync::{Notify, mpsc};
 use tokio::time::{Instant, sleep_until, timeout};
 use tracing::{info, warn};
 
+use super::Mesh;
 use super::connection::{ReadBuffer, SecureConnection};
 use super::dial::dial;
-use super::{Mesh, PeerEvent};
 use crate::identity::NodeId;
-use crate::link::{Input, Link, Output, Reason, SendError};
+use crate::link::{Input, Link, Output, PeerEvent, Reason, SendError};
 use crate::secure::Channel;
 
 /// The number of accepted connections that may wait for the peer's task. Further ones are closed.
@@ -233,7 +233,7 @@ impl PeerTask {
         let peer = self.peer.link.lock().peer();
         info!(node = %peer, reason = %why, "cannot connect to peer");
         self.last_failure.clone_from(&why);
-        self.mesh.0.handler.event(&self.mesh, PeerEvent::Unreachable { peer, why });
+        self.mesh.0.handler.event(PeerEvent::Unreachable { peer, why });
     }
 
     fn handle(&self, input: Input) {
@@ -246,7 +246,7 @@ impl PeerTask {
             let Some(output) = self.peer.link.lock().poll_output() else { break };
             let event = match output {
                 Output::Message { from, bytes } => {
-                    if let Err(violation) = self.mesh.0.handler.message(&self.mesh, from, &bytes) {
+                    if let Err(violation) = self.mesh.0.handler.message(from, &bytes) {
                         warn!(node = %from, reason = %violation.why, "protocol violation by peer");
                         self.handle(Input::ProtocolViolation { why: violation.why });
                     }
@@ -256,15 +256,13 @@ impl PeerTask {
                     self.close = Some(reason);
                     continue;
                 }
-                Output::Up { peer, version, resumed } => {
-                    self.was_up = true;
-                    self.last_failure.clear();
-                    PeerEvent::Up { peer, version, resumed }
-                }
-                Output::Down { peer, reason } => PeerEvent::Down { peer, reason },
-                Output::Ended { peer, unacknowledged } => PeerEvent::Ended { peer, unacknowledged },
+                Output::Event(event) => event,
             };
-            self.mesh.0.handler.event(&self.mesh, event);
+            if matches!(event, PeerEvent::Up { .. }) {
+                self.was_up = true;
+                self.last_failure.clear();
+            }
+            self.mesh.0.handler.event(event);
         }
         self.peer.acknowledged.notify_waiters();
     }

@@ -8,7 +8,8 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use transport::identity::{NodeId, VolumeId};
-use transport::mesh::{Config, Handler, Mesh, PeerEvent, ProtocolViolation};
+use transport::link::PeerEvent;
+use transport::mesh::{Config, Handler, Mesh, ProtocolViolation};
 use transport::secure::{Credentials, PreSharedKey};
 
 pub(crate) const KEY: [u8; 32] = [42; 32];
@@ -39,7 +40,7 @@ pub(crate) struct Recorder {
 }
 
 impl Handler for Recorder {
-    fn message(&self, _: &Mesh, from: NodeId, message: &Bytes) -> Result<(), ProtocolViolation> {
+    fn message(&self, from: NodeId, message: &Bytes) -> Result<(), ProtocolViolation> {
         if &message[..] == INVALID_MESSAGE {
             return Err(ProtocolViolation { why: "no such lock mode: 77".to_owned() });
         }
@@ -48,7 +49,7 @@ impl Handler for Recorder {
         Ok(())
     }
 
-    fn event(&self, _: &Mesh, event: PeerEvent) {
+    fn event(&self, event: PeerEvent) {
         self.events.lock().push(event);
         self.changed.notify_waiters();
     }

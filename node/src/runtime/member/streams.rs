@@ -9,7 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use cluster::id::{NodeId, Span, Tick};
 use transport::identity::VolumeId;
-use transport::link::Reason;
+use transport::link::{PeerEvent, Reason};
 use transport::mesh;
 use transport::secure::{Credentials, PreSharedKey};
 
@@ -17,7 +17,7 @@ use super::backlog::{self, Backlog};
 use super::{Member, State, WeakMember, address};
 use crate::engine::frame::{CALL, REPLY};
 use crate::engine::io::{Input, Output};
-use crate::runtime::platform::{Mesh, StreamHandler};
+use crate::runtime::platform::Mesh;
 
 /// The interval between frames on an idle stream. Release 0.1.0 reconnects after 1 s without one.
 const KEEPALIVE: Duration = Duration::from_millis(400);
@@ -225,7 +225,7 @@ impl StreamReceiver {
     }
 }
 
-impl StreamHandler for StreamReceiver {
+impl mesh::Handler for StreamReceiver {
     fn message(&self, from: transport::identity::NodeId, message: &Bytes) -> Result<(), mesh::ProtocolViolation> {
         let Some(member) = self.member.upgrade() else { return Ok(()) };
         let Ok(generation) = u32::try_from(from.generation) else {
@@ -255,13 +255,13 @@ impl StreamHandler for StreamReceiver {
         self.member.upgrade().is_some_and(|member| !member.has_unchecked_pause() && !member.is_reverted())
     }
 
-    fn event(&self, event: mesh::PeerEvent) {
+    fn event(&self, event: PeerEvent) {
         match event {
-            mesh::PeerEvent::Up { peer, .. } => {
+            PeerEvent::Up { peer, .. } => {
                 tracing::debug!(node = %peer, "connected to peer");
                 self.note_connection(peer, true);
             }
-            mesh::PeerEvent::Down { peer, reason } => {
+            PeerEvent::Down { peer, reason } => {
                 tracing::debug!(node = %peer, %reason, "disconnected from peer");
                 self.note_connection(peer, false);
                 if let (Some(member), Ok(generation)) = (self.member.upgrade(), u32::try_from(peer.generation))
@@ -272,13 +272,13 @@ impl StreamHandler for StreamReceiver {
                     *breaks = [breaks[1], Some(member.now())];
                 }
             }
-            mesh::PeerEvent::Ended { peer, unacknowledged } => {
+            PeerEvent::Ended { peer, unacknowledged } => {
                 tracing::warn!(node = %peer, lost_messages = unacknowledged, "session with peer ended");
                 if let Some(member) = self.member.upgrade() {
                     member.update(|state| state.stream_ended(self.node, peer));
                 }
             }
-            mesh::PeerEvent::Unreachable { peer, why } => {
+            PeerEvent::Unreachable { peer, why } => {
                 tracing::info!(node = %peer, reason = %why, "peer is unreachable");
             }
         }

@@ -9,7 +9,8 @@ use cluster::times::Lease;
 use futures_util::FutureExt;
 use parking_lot::Mutex;
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
-use transport::mesh::{Config, Handler, Mesh, PeerEvent, ProtocolViolation};
+use transport::link::PeerEvent;
+use transport::mesh::{Config, Handler, Mesh, ProtocolViolation};
 
 use super::*;
 use crate::linux::clock::now;
@@ -33,13 +34,13 @@ struct StalledPeer {
 }
 
 impl Handler for StalledPeer {
-    fn message(&self, _: &Mesh, _: transport::identity::NodeId, _: &Bytes) -> Result<(), ProtocolViolation> {
+    fn message(&self, _: transport::identity::NodeId, _: &Bytes) -> Result<(), ProtocolViolation> {
         // An error means that the test has dropped the sender, which wakes the peer for good.
         let _: Result<(), _> = self.wake.lock().recv();
         Ok(())
     }
 
-    fn event(&self, _: &Mesh, event: PeerEvent) {
+    fn event(&self, event: PeerEvent) {
         let _: Result<(), _> = self.events.send(event);
     }
 }
