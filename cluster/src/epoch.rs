@@ -139,6 +139,22 @@ impl Epoch {
         self.victims.iter().find(|victim| victim.node.slot == slot)
     }
 
+    /// Whether exactly this incarnation is a victim.
+    #[must_use]
+    pub fn has_victim(&self, node: NodeId) -> bool {
+        self.victims.iter().any(|victim| victim.node == node)
+    }
+
+    /// The victims that are not fenced.
+    pub fn unfenced(&self) -> impl Iterator<Item = NodeId> {
+        self.victims.iter().filter(|victim| victim.fenced.is_none()).map(|victim| victim.node)
+    }
+
+    /// The members, then the victims.
+    pub fn nodes(&self) -> impl Iterator<Item = NodeId> {
+        self.members.iter().copied().chain(self.victims.iter().map(|victim| victim.node))
+    }
+
     /// The slots of all members.
     #[must_use]
     pub(crate) fn slots(&self) -> SlotSet {

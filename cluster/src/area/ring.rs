@@ -10,7 +10,7 @@ use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 use super::Area;
 use super::layout::{Layout, RING_BYTES, SECTOR_BYTES};
 use super::seal::{Flaw, Kind, SEAL_BYTES, Seal, padded};
-use crate::epoch::FencingConfirmation;
+use crate::epoch::{Epoch, FencingConfirmation};
 use crate::id::{Generation, NodeId, Nonce, SlotNo};
 
 const HEAD_BYTES: usize = 32;
@@ -190,10 +190,7 @@ impl Area {
         let header = self.header();
         let (seal, layout) = (&header.seal, &header.layout);
         let survey = self.survey().await?;
-        let nodes = survey
-            .epoch()
-            .into_iter()
-            .flat_map(|epoch| epoch.members.iter().copied().chain(epoch.victims.iter().map(|victim| victim.node)));
+        let nodes = survey.epoch().into_iter().flat_map(Epoch::nodes);
         let used: Vec<u64> = nodes.map(|node| layout.ring(node.slot)).collect();
         let rings = layout.all_slots().take(layout.ring_count.into());
         let Some(slot) = rings.filter(|slot| !used.contains(&layout.ring(*slot))).last() else { return Ok(()) };

@@ -501,7 +501,7 @@ impl Engine {
         for node in &epoch.members {
             self.member_since.entry(*node).or_insert(now);
         }
-        let is_victim = |node: &NodeId| epoch.victims.iter().any(|victim| victim.node == *node);
+        let is_victim = |node: &NodeId| epoch.has_victim(*node);
         self.recovering.retain(is_victim);
         self.recovered.retain(is_victim);
         self.fencing.retain(is_victim);

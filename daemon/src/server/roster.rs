@@ -129,14 +129,7 @@ impl RosterKeeper {
         let offline = known.absent().filter(|absent| present.iter().all(|node| node.name != absent.name));
         control::roster::Roster {
             versions: present.iter().filter_map(|it| Some((it.node.to_string(), it.version?.to_string()))).collect(),
-            offline: offline
-                .map(|it| control::roster::Offline {
-                    name: it.name,
-                    has_failed: it.has_failed,
-                    since_s: it.since_s,
-                    version: it.version.to_string(),
-                })
-                .collect(),
+            offline: offline.map(node::admin::offline_node).collect(),
             error: self.error.lock().clone(),
             standby: Vec::new(),
             service_events: self.cluster.service_event_counts(),

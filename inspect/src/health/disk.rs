@@ -8,7 +8,7 @@ use block::device::BlockDevice;
 use cluster::area::Area;
 use cluster::area::survey::Survey;
 use control::faults::Faults;
-use control::roster::{Offline, Roster};
+use control::roster::Roster;
 use fs_core::format::log::{LogHeader, Writer};
 use fs_core::journal::head;
 
@@ -205,14 +205,7 @@ async fn read_roster(area: &Area, survey: &Survey, nodes: &[Node]) -> anyhow::Re
     let mut roster = Roster::default();
     let stored = presence::roster(area, survey).await?;
     let offline = stored.absent().filter(|absent| nodes.iter().all(|node| node.descriptor.name != absent.name));
-    roster.offline = offline
-        .map(|it| Offline {
-            name: it.name,
-            has_failed: it.has_failed,
-            since_s: it.since_s,
-            version: it.version.to_string(),
-        })
-        .collect();
+    roster.offline = offline.map(node::admin::offline_node).collect();
     for node in nodes {
         roster.versions.extend(area.version_of(node.id).await?.map(|it| (node.id.to_string(), it.to_string())));
     }

@@ -10,6 +10,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use block::device::BlockDevice;
+use cluster::area::roster::AbsentNode;
 use fs_core::error::{CorruptKind, FsError, one_line};
 use fs_core::format::superblock::OFFSET_BYTES;
 use fs_core::fs::{MountOptions, Replay};
@@ -66,6 +67,12 @@ pub fn foreign(device: &Path, error: &FsError) -> Option<MountError> {
         let found = probe(device).unwrap_or_else(|| "no signature known to blkid".to_owned());
         MountError::Foreign { device: device.to_owned(), found }
     })
+}
+
+/// The description of an absent node in a status.
+#[must_use]
+pub fn offline_node(AbsentNode { name, has_failed, since_s, version }: AbsentNode) -> control::roster::Offline {
+    control::roster::Offline { name, has_failed, since_s, version: version.to_string() }
 }
 
 /// Starts the threads of a node.

@@ -59,7 +59,7 @@ impl Recoveries {
 
     /// Drops the recoveries of nodes that are not victims in `epoch`.
     pub(crate) fn retain(&mut self, epoch: &Epoch) {
-        self.0.retain(|node, _| epoch.victims.iter().any(|victim| victim.node == *node));
+        self.0.retain(|node, _| epoch.has_victim(*node));
     }
 
     /// The messages that bring a member up to date on the recovery of `victim`.
@@ -152,8 +152,7 @@ impl PeerScans {
     pub(crate) fn retain(&mut self, epoch: &Epoch) {
         self.0.retain(|node, _| {
             let Ok(slot) = u8::try_from(node.slot).map(SlotNo) else { return false };
-            let named = epoch.members.iter().copied().chain(epoch.victims.iter().map(|victim| victim.node));
-            epoch.generation(slot).0 < node.generation || named.map(lock_node).any(|named| named == *node)
+            epoch.generation(slot).0 < node.generation || epoch.nodes().map(lock_node).any(|named| named == *node)
         });
     }
 }

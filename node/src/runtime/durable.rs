@@ -82,7 +82,7 @@ impl Durable {
         let survey = area.survey().await?;
         let node = self.heartbeat.node();
         let Some(epoch) = survey.epoch() else { return Ok(true) };
-        Ok(epoch.has(node) || epoch.victims.iter().any(|victim| victim.node == node && victim.fenced.is_none()))
+        Ok(epoch.has(node) || epoch.unfenced().any(|victim| victim == node))
     }
 }
 

@@ -121,8 +121,7 @@ impl ClusterLocks {
 
     /// Records the members and victims of a new epoch, whose journals are not free. `me` is one of the members.
     pub(super) fn enter_epoch(&self, me: Writer, epoch: &Epoch) {
-        let nodes = epoch.members.iter().copied().chain(epoch.victims.iter().map(|victim| victim.node));
-        let others: BTreeSet<Writer> = nodes.map(writer).filter(|node| *node != me).collect();
+        let others: BTreeSet<Writer> = epoch.nodes().map(writer).filter(|node| *node != me).collect();
         self.table.lock().writers = Some(JournalWriters { me, others });
         self.calls.enter_epoch(epoch);
     }

@@ -254,13 +254,7 @@ impl ClusterHandle {
         let node = dead.node;
         self.member.input(membership::Input::ConfirmDead { slot: node.slot, generation: node.generation });
         let is_gone = async {
-            let is_known = || {
-                self.member.inspect(|member| {
-                    let epoch = member.membership().epoch();
-                    epoch.has(node) || epoch.victims.iter().any(|victim| victim.node == node)
-                })
-            };
-            while is_known() {
+            while self.member.inspect(|member| member.membership().epoch().nodes().any(|known| known == node)) {
                 self.core.clock.sleep(RECOVERY_POLL).await;
             }
         };

@@ -29,7 +29,7 @@ pub(super) struct Scans(Arc<Mutex<BTreeMap<NodeId, JournalScan>>>);
 impl Scans {
     /// Drops the logs of nodes that are not victims in `epoch`.
     pub(super) fn retain(&self, epoch: &Epoch) {
-        self.0.lock().retain(|node, _| epoch.victims.iter().any(|victim| victim.node == *node));
+        self.0.lock().retain(|node, _| epoch.has_victim(*node));
     }
 
     fn take(&self, victim: NodeId) -> Option<JournalScan> {

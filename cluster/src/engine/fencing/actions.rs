@@ -112,16 +112,16 @@ impl Engine {
         let is_local = |node: NodeId| {
             self.view.descriptor_of(node).is_some_and(|peer| peer.host.same_boot(own) || peer.host.rebooted(own))
         };
-        let mut unfenced = self.epoch.victims.iter().filter(|victim| victim.fenced.is_none());
         matches!(self.phase, Phase::Member { .. })
-            && unfenced.any(|victim| is_local(victim.node) && self.is_confirmable(victim.node, now))
+            && self.epoch.unfenced().any(|victim| is_local(victim) && self.is_confirmable(victim, now))
     }
 
     /// The victims for which neither the epoch nor this node has a confirmation, except a predecessor that this node
     /// is resuming.
     pub(crate) fn unconfirmed_victims(&self) -> impl Iterator<Item = NodeId> {
-        let waiting = self.epoch.victims.iter().filter(|victim| victim.fenced.is_none()).map(|victim| victim.node);
-        waiting.filter(|node| !self.fencing.confirmations.contains_key(node) && !self.is_reserved_for_resume(*node))
+        self.epoch
+            .unfenced()
+            .filter(|node| !self.fencing.confirmations.contains_key(node) && !self.is_reserved_for_resume(*node))
     }
 
     /// The methods that can fence `node`, the best first. A same-host peer can only be killed, because the disk and an

@@ -223,8 +223,7 @@ impl Engine {
 
     /// The members, and the victims that are not fenced.
     pub(crate) fn possible_writers(&self) -> impl Iterator<Item = NodeId> {
-        let unfenced = self.epoch.victims.iter().filter(|victim| victim.fenced.is_none());
-        self.epoch.members.iter().copied().chain(unfenced.map(|victim| victim.node))
+        self.epoch.members.iter().copied().chain(self.epoch.unfenced())
     }
 
     /// The possible writers that belong to an earlier boot of this machine.

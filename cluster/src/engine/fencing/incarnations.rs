@@ -95,7 +95,7 @@ impl EndedIncarnations {
     /// Drops the incarnations whose end no later epoch needs to record.
     pub(crate) fn prune(&mut self, epoch: &Epoch) {
         let is_needed = |node: NodeId, in_doubt: bool| {
-            let is_known = epoch.has(node) || epoch.victims.iter().any(|victim| victim.node == node);
+            let is_known = epoch.has(node) || epoch.has_victim(node);
             let last = epoch.generation(node.slot);
             let is_vacant = epoch.vacant.contains(node.slot) || in_doubt;
             is_known || last < node.generation || (last == node.generation && !is_vacant)

@@ -327,9 +327,7 @@ impl Engine {
         if self.rank() == Some(0) || self.applicants.has_unidentified() || self.unconfirmed_victims().next().is_some() {
             pieces.push(Piece::Claims);
         }
-        let victims = self.epoch.victims.iter().map(|victim| victim.node.slot);
-        let slots: std::collections::BTreeSet<_> =
-            self.epoch.members.iter().map(|node| node.slot).chain(victims).collect();
+        let slots: std::collections::BTreeSet<_> = self.epoch.nodes().map(|node| node.slot).collect();
         pieces.extend(slots.into_iter().map(Piece::Slot));
         self.start_read(pieces, now);
     }

@@ -303,10 +303,9 @@ impl Engine {
         for node in recovered {
             changed |= self.remove_recovered(&mut epoch, node);
         }
-        let waiting: Vec<NodeId> =
-            epoch.victims.iter().filter(|victim| victim.fenced.is_none()).map(|victim| victim.node).collect();
+
         let confirmed: Vec<(NodeId, FencingConfirmation)> =
-            waiting.iter().filter_map(|node| Some((*node, self.fencing.confirmation(*node)?))).collect();
+            epoch.unfenced().filter_map(|node| Some((node, self.fencing.confirmation(node)?))).collect();
         for (node, confirmation) in confirmed {
             let by = if self.predecessor() == Some(node) { me.slot } else { self.recoverer(&epoch, me) };
             if let Some(victim) = epoch.victims.iter_mut().find(|victim| victim.node == node) {

@@ -238,8 +238,7 @@ impl Engine {
     pub(crate) fn label(&self, node: NodeId) -> String {
         let Some(name) = self.name_of(node) else { return node.to_string() };
         let epochs = std::iter::once(&self.epoch).chain(&self.recorder.previous);
-        let mut known = epochs
-            .flat_map(|epoch| epoch.members.iter().copied().chain(epoch.victims.iter().map(|victim| victim.node)));
+        let mut known = epochs.flat_map(Epoch::nodes);
         let is_ambiguous = known.any(|other| other != node && self.name_of(other).as_ref() == Some(&name));
         if is_ambiguous { format!("{name} ({node})") } else { name }
     }

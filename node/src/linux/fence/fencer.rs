@@ -61,12 +61,7 @@ impl FencingMember {
     }
 
     pub(super) fn is_unfenced(&self, victim: NodeId) -> bool {
-        self.inspect(|node| {
-            node.membership()
-                .epoch()
-                .victim(victim.slot)
-                .is_some_and(|found| found.node == victim && found.fenced.is_none())
-        })
+        self.inspect(|node| node.membership().epoch().unfenced().any(|unfenced| unfenced == victim))
     }
 
     /// Performs a duty of the membership engine. Blocks.

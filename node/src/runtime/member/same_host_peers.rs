@@ -20,7 +20,7 @@ impl SameHostPeers {
     pub(super) fn watch(&mut self, member: &Member, membership: &Engine) {
         let epoch = membership.epoch();
         self.0.retain(|node, task| {
-            let stays = epoch.has(*node) || epoch.victims.iter().any(|victim| victim.node == *node);
+            let stays = epoch.has(*node) || epoch.has_victim(*node);
             if !stays {
                 task.abort();
             }

@@ -47,10 +47,9 @@ impl SlotRegisters {
     /// The keys of the members and unfenced victims outside the boot of `host`, except for those in `dead`.
     pub(super) fn peers(&self, host: &HostProcess, dead: &[u64]) -> Vec<u64> {
         let Some(epoch) = self.decided() else { return Vec::new() };
-        let victims = epoch.victims.iter().filter(|victim| victim.fenced.is_none()).map(|victim| &victim.node);
         let is_local =
             |descriptor: &NodeDescriptor| descriptor.host.boot == host.boot && descriptor.host.machine == host.machine;
-        let keys = epoch.members.iter().chain(victims).map(|node| node.nonce.0);
+        let keys = epoch.members.iter().copied().chain(epoch.unfenced()).map(|node| node.nonce.0);
         keys.filter(|key| !dead.contains(key) && !self.descriptor(*key).is_some_and(is_local)).collect()
     }
 
