@@ -98,16 +98,8 @@ impl Mode {
 
     /// The mode with this number.
     #[must_use]
-    pub const fn from_number(number: u8) -> Option<Self> {
-        Some(match number {
-            0 => Null,
-            1 => ConcurrentRead,
-            2 => ConcurrentWrite,
-            3 => ProtectedRead,
-            4 => ProtectedWrite,
-            5 => Exclusive,
-            _ => return None,
-        })
+    pub fn from_number(number: u8) -> Option<Self> {
+        Self::ALL.get(usize::from(number)).copied()
     }
 
     /// The mode's number: 0 (NL) to 5 (EX).
@@ -115,24 +107,18 @@ impl Mode {
     pub const fn number(self) -> u8 {
         self as u8
     }
+}
 
-    /// The mode's two-letter abbreviation.
-    #[must_use]
-    pub(crate) const fn letters(self) -> &'static str {
-        match self {
+impl std::fmt::Display for Mode {
+    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        out.write_str(match self {
             Null => "NL",
             ConcurrentRead => "CR",
             ConcurrentWrite => "CW",
             ProtectedRead => "PR",
             ProtectedWrite => "PW",
             Exclusive => "EX",
-        }
-    }
-}
-
-impl std::fmt::Display for Mode {
-    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        out.write_str(self.letters())
+        })
     }
 }
 

@@ -109,13 +109,8 @@ pub enum RangeFlags {
 }
 
 impl RangeFlags {
-    pub(crate) const fn from_number(number: u8) -> Option<Self> {
-        Some(match number {
-            0 => Self::Test,
-            1 => Self::Try,
-            2 => Self::Wait,
-            _ => return None,
-        })
+    pub(crate) fn from_number(number: u8) -> Option<Self> {
+        [Self::Test, Self::Try, Self::Wait].into_iter().find(|flags| *flags as u8 == number)
     }
 }
 
