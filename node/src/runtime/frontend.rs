@@ -11,8 +11,8 @@ use fs_core::glock::service::{CacheInvalidation, Done, NoInvalidation};
 use super::member::Member;
 use super::{Durable, Gate};
 
-/// The layer above the filesystem that serves programs; for a mount, FUSE and the kernel. The defaults describe a
-/// frontend that caches nothing and has no file locks.
+/// The layer above the filesystem that serves programs; for a mount, FUSE and the kernel. A method has no default if
+/// omitting it could lose data, or leave stale data or void locks in use.
 pub trait Frontend: Send + Sync + 'static {
     /// The node has become a member. Called once, before any lock is requested.
     fn on_joined(&self, _member: &Member, _lease: &Arc<Gate>) {}
@@ -20,46 +20,34 @@ pub trait Frontend: Send + Sync + 'static {
     /// `predecessor` is the incarnation whose locks this node has kept by resuming.
     fn on_epoch(&self, _epoch: &Epoch, _predecessor: Option<NodeId>) {}
     /// Whether the mount can change the volume.
-    fn is_writable(&self) -> bool {
-        false
-    }
+    fn is_writable(&self) -> bool;
     /// Whether this daemon replaces an earlier one of the same mount.
     fn is_successor(&self) -> bool {
         false
     }
     /// The mount's last durable writes. A new node joins only on a disk that holds that heartbeat.
-    fn durable(&self) -> Option<Durable> {
-        None
-    }
+    fn durable(&self) -> Option<Durable>;
     /// The node has written a newer heartbeat or commit. Must not block.
     fn on_durable(&self, _durable: Durable) {}
     /// The machine has gone back in time, so no open file may continue under the next node. Must not block.
     fn on_reverted(&self) {}
     /// The frontend is about to cache a range of an inode, whose glock the caller holds.
-    fn cache_pages(&self, _inode: u64, _range_bytes: Range<u64>) {}
+    fn cache_pages(&self, inode: u64, range_bytes: Range<u64>);
     /// Whether the frontend may have cached pages of an inode.
-    fn has_cached_pages(&self, _inode: u64) -> bool {
-        false
-    }
+    fn has_cached_pages(&self, inode: u64) -> bool;
     /// A peer wants to deallocate an inode. The frontend should drop its unused references to it.
     fn prune(&self, _inode: u64) {}
     /// Begins to invalidate the caches that an inode's glock covers. With `keeps_shared`, those that shared mode allows
     /// stay.
-    fn demote(&self, _inode: u64, _keeps_shared: bool) -> Box<dyn CacheInvalidation + '_> {
-        Box::new(NoInvalidation)
-    }
+    fn demote(&self, inode: u64, keeps_shared: bool) -> Box<dyn CacheInvalidation + '_>;
     /// Ready when dirty pages are written back and no page can be dirtied until [`Frontend::thaw`].
-    fn freeze(&self) -> Done<'_> {
-        Box::pin(std::future::ready(()))
-    }
+    fn freeze(&self) -> Done<'_>;
     /// As [`Frontend::freeze`], but write(2) continues.
     fn block_stores(&self) -> Done<'_> {
         self.freeze()
     }
     /// Ready when the pages that are dirty now are written back.
-    fn write_back(&self) -> Done<'_> {
-        Box::pin(std::future::ready(()))
-    }
+    fn write_back(&self) -> Done<'_>;
 
     /// Reports whether all completed changes are durable, and each further one will be when it completes.
     fn on_synchronous(&self, _is_synchronous: bool) {}
@@ -70,16 +58,12 @@ pub trait Frontend: Send + Sync + 'static {
     /// Ends a freeze.
     fn thaw(&self) {}
     /// Invalidates all attributes and dentries, because peers may get the node's glocks before its lease ends.
-    fn invalidate_all_attributes(&self) {}
+    fn invalidate_all_attributes(&self);
     /// Invalidates the pages of each open file. That file caches no pages until its element of the result is dropped.
-    fn invalidate_open_files(&self) -> Vec<Box<dyn CacheInvalidation>> {
-        Vec::new()
-    }
+    fn invalidate_open_files(&self) -> Vec<Box<dyn CacheInvalidation>>;
     /// The mount is gone. Ready when the frontend serves nothing more from its caches, so that the glocks can be
     /// demoted.
-    fn drain(&self) -> Done<'_> {
-        Box::pin(std::future::ready(()))
-    }
+    fn drain(&self) -> Done<'_>;
     /// Handles an event of the lock manager, and returns whether it concerned only file locks.
     fn on_lock_event(&self, _event: &dlm::Output) -> bool {
         false
@@ -96,10 +80,38 @@ pub trait Frontend: Send + Sync + 'static {
     /// Releases all file locks before the node leaves cleanly.
     fn release_file_locks(&self) {}
     /// All file locks are void; requests fail from now on.
-    fn end_file_locks(&self) {}
+    fn end_file_locks(&self);
 }
 
-/// The frontend of a command on an unmounted volume.
+/// The frontend of a command on an unmounted volume. It caches nothing and has no file locks.
 pub(super) struct NoFrontend;
 
-impl Frontend for NoFrontend {}
+impl Frontend for NoFrontend {
+    fn is_writable(&self) -> bool {
+        false
+    }
+    fn durable(&self) -> Option<Durable> {
+        None
+    }
+    fn cache_pages(&self, _inode: u64, _range_bytes: Range<u64>) {}
+    fn has_cached_pages(&self, _inode: u64) -> bool {
+        false
+    }
+    fn demote(&self, _inode: u64, _keeps_shared: bool) -> Box<dyn CacheInvalidation + '_> {
+        Box::new(NoInvalidation)
+    }
+    fn freeze(&self) -> Done<'_> {
+        Box::pin(std::future::ready(()))
+    }
+    fn write_back(&self) -> Done<'_> {
+        Box::pin(std::future::ready(()))
+    }
+    fn invalidate_all_attributes(&self) {}
+    fn invalidate_open_files(&self) -> Vec<Box<dyn CacheInvalidation>> {
+        Vec::new()
+    }
+    fn drain(&self) -> Done<'_> {
+        Box::pin(std::future::ready(()))
+    }
+    fn end_file_locks(&self) {}
+}

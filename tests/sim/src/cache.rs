@@ -12,7 +12,7 @@ use fs_core::glock::service::{CacheInvalidation, Done};
 use fs_core::types::addr::InodeNo;
 use fs_core::types::attr::WriteFlags;
 use node::runtime::member::Member;
-use node::runtime::{Frontend, Gate};
+use node::runtime::{Durable, Frontend, Gate};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
@@ -264,6 +264,24 @@ impl Drop for Invalidation {
 }
 
 impl Frontend for Cache {
+    fn is_writable(&self) -> bool {
+        false
+    }
+
+    fn durable(&self) -> Option<Durable> {
+        None
+    }
+
+    fn freeze(&self) -> Done<'_> {
+        Box::pin(std::future::ready(()))
+    }
+
+    fn write_back(&self) -> Done<'_> {
+        Box::pin(std::future::ready(()))
+    }
+
+    fn end_file_locks(&self) {}
+
     fn on_joined(&self, member: &Member, lease: &Arc<Gate>) {
         self.shared.lease.set(Arc::clone(lease)).ok();
         self.lvb_locks.get_or_init(|| LvbLocks::new(Arc::clone(&self.shared.process.sim), member));
