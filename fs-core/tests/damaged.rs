@@ -27,6 +27,7 @@ use fs_core::types::attr::{
     Allocation, Attr, Capabilities, DirEntry, FileKind, InodeFlags, OpenFlags, RenameMode, SeekTarget, SetAttr,
     SetXattr, WriteFlags,
 };
+use fs_core::volume::atime::Atime;
 use parking_lot::Mutex;
 
 use crate::common::damage::{ACL, Base, attribute, damage, get, make_bases, put, seal};
@@ -66,13 +67,13 @@ async fn walk(fs: &Fs, model: Option<&BTreeMap<Vec<u8>, Vec<u8>>>) {
             names.push(entry.name.clone());
             names.len() < 1000
         };
-        validate(fs, "readdir", fs.readdir(dir, 0, &mut emit).await);
+        validate(fs, "readdir", fs.readdir(dir, 0, Atime::Update, &mut emit).await);
         let mut seen = 0;
-        let mut emit = |_: &DirEntry, _: &Attr| {
+        let mut emit = |_: &DirEntry, _: &Attr, _| {
             seen += 1;
             seen < 1000
         };
-        validate(fs, "readdirplus", fs.readdirplus(dir, 0, &mut emit).await);
+        validate(fs, "readdirplus", fs.readdirplus(dir, 0, Atime::Update, &mut emit).await);
         for name in names.iter().filter(|name| *name != b"." && *name != b"..") {
             if budget == 0 {
                 return;

@@ -18,6 +18,7 @@ use fs_core::fs::Fs;
 use fs_core::ops::copy::FilePosition;
 use fs_core::types::addr::{BlockAddr, InodeNo};
 use fs_core::types::attr::{Allocation, Capabilities, DirEntry, FileKind, InodeFlags, OpenFlags, RenameMode, SetAttr};
+use fs_core::volume::atime::Atime;
 use test_kit::disk::ScratchedDisk;
 
 use crate::common::{
@@ -142,7 +143,7 @@ async fn read_all_of(fs: &Fs, dir: InodeNo) -> Result<(), FsError> {
         names.push(entry.name.clone());
         true
     };
-    fs.readdir(dir, 0, &mut emit).await?;
+    fs.readdir(dir, 0, Atime::Update, &mut emit).await?;
     for name in names.iter().filter(|name| *name != b"." && *name != b"..") {
         let attr = fs.lookup(dir, name).await?;
         if attr.kind == FileKind::Regular {
@@ -208,7 +209,7 @@ async fn run_with_fault(disk: &Arc<ForkDisk>, fault: &Fault) -> (SyncedData, boo
             fs.unlink(root, b"kept0").await.err(),
             fs.sync().await.err(),
             fs.fsync(root).await.err(),
-            fs.readdir(root, 0, &mut |_| true).await.err(),
+            fs.readdir(root, 0, Atime::Update, &mut |_| true).await.err(),
             fs.setattr(root, &SetAttr::default(), ROOT).await.err(),
             fs.unmount().await.err(),
         ];

@@ -16,6 +16,7 @@ use fs_core::fs::{Fs, MountOptions};
 use fs_core::types::addr::InodeNo;
 use fs_core::types::attr::{Caller, RenameMode, SeekTarget, SetAttr, Timestamp, WriteFlags};
 use fs_core::types::env::Env;
+use fs_core::volume::atime::Atime;
 
 use crate::common::checker;
 
@@ -145,7 +146,7 @@ async fn a_tree_is_written_changed_and_found_again_for_all_block_sizes() {
         let mut after = 0;
         loop {
             let mut count = 0;
-            fs.readdir(many, after, &mut |entry| {
+            fs.readdir(many, after, Atime::Update, &mut |entry| {
                 count += 1;
                 after = entry.cookie;
                 names.push(entry.name.clone());
@@ -166,7 +167,7 @@ async fn a_tree_is_written_changed_and_found_again_for_all_block_sizes() {
         }
         fs.rmdir(fs.root(), b"many").await.unwrap();
         let mut entries = Vec::new();
-        fs.readdirplus(sub, 0, &mut |entry, _| {
+        fs.readdirplus(sub, 0, Atime::Update, &mut |entry, _, _| {
             entries.push(entry.name.clone());
             true
         })

@@ -39,7 +39,7 @@ impl Fs {
                     .await;
                 }
             };
-            let stop = async { drop(select(self.until_stopped(), pin!(self.until_withdrawn())).await) };
+            let stop = async { drop(select(self.until_unmounting(), pin!(self.until_withdrawn())).await) };
             let work = join(join(changes, self.retry_orphans()), crate::prefetch::serve(&self.volume, stop));
             if AssertUnwindSafe(work).catch_unwind().await.is_err() {
                 // Without this task nothing is committed, so later operations must not appear to succeed.
@@ -56,7 +56,7 @@ impl Fs {
         let mut sleep = self.volume.env.sleep(interval);
         loop {
             let pressure = pin!(journal.pressure.notified());
-            let done = match select(self.until_stopped(), select(&mut sleep, pressure)).await {
+            let done = match select(self.until_unmounting(), select(&mut sleep, pressure)).await {
                 Either::Left(_) => return,
                 Either::Right((Either::Left(_), _)) => {
                     sleep = self.volume.env.sleep(interval);
@@ -74,7 +74,7 @@ impl Fs {
 
     async fn checkpoint_when_due(&self) {
         let journal = &self.volume.journal;
-        while let Either::Right(_) = select(self.until_stopped(), pin!(journal.checkpoint_due.notified())).await {
+        while let Either::Right(_) = select(self.until_unmounting(), pin!(journal.checkpoint_due.notified())).await {
             let written = journal.checkpoint_if_due().await;
             if matches!(written, Ok(true)) {
                 journal.checkpoint_due.notify_one();
@@ -98,7 +98,7 @@ impl Fs {
         }
         loop {
             let orphan = pin!(self.orphans_due(freed_at));
-            let done = match select(self.until_stopped(), select(&mut sleep, select(&mut quantum, orphan))).await {
+            let done = match select(self.until_unmounting(), select(&mut sleep, select(&mut quantum, orphan))).await {
                 Either::Left(_) => return,
                 Either::Right((Either::Left(_), _)) => {
                     sleep = self.volume.env.sleep(interval);
@@ -176,20 +176,13 @@ impl Fs {
         self.if_writable(clean_up).await
     }
 
-    pub(super) fn until_stopped(&self) -> Pin<Box<dyn Future<Output = ()> + Send + '_>> {
-        let mut stopped = self.stopped.subscribe();
-        Box::pin(async move { _ = stopped.wait_for(|stopped| *stopped).await })
-    }
-
-    /// Runs work that may conflict with a peer. If a lock wait times out, the work is abandoned without an error.
-    async fn with_lock_timeout(&self, work: impl Future<Output = Result<(), FsError>>) -> Result<(), FsError> {
-        with_lock_timeout(&self.volume.env, LOCK_TIMEOUT, work).await.map(|_| ())
-    }
-
-    /// As `with_lock_timeout`, for work that changes the volume. Skips it while the volume is frozen or read-only.
+    /// Runs work that changes the volume and may conflict with a peer. If a lock wait times out, the work is abandoned
+    /// without an error. Skips it while the volume is frozen or read-only.
     pub(super) async fn if_writable(&self, work: impl Future<Output = Result<(), FsError>>) -> Result<(), FsError> {
         match self.volume.gate.try_pass() {
-            Some(_permit) if !self.volume.is_read_only() => self.with_lock_timeout(work).await,
+            Some(_permit) if !self.volume.is_read_only() => {
+                with_lock_timeout(&self.volume.env, LOCK_TIMEOUT, work).await.map(drop)
+            }
             _ => Ok(()),
         }
     }

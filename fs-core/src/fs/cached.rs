@@ -5,7 +5,7 @@ use futures_util::future::BoxFuture;
 use super::{Fs, OpFuture, ReadData};
 use crate::glock::service::Name;
 use crate::ops;
-use crate::ops::data::{PageUse, ReadKind};
+use crate::ops::data::{ReadKind, WriteRequest};
 use crate::types::fast::boxed;
 use crate::types::{Caller, InodeNo, WriteFlags};
 use crate::volume::atime::{Atime, AtimePolicy};
@@ -43,12 +43,7 @@ impl Fs {
         })
     }
 
-    /// As [`Fs::read`], for another kind of reader.
-    pub fn read_as(&self, ino: InodeNo, offset: u64, len: u32, kind: ReadKind) -> OpFuture<'_, ReadData> {
-        self.read_with(ino, offset, len, kind, Atime::Update)
-    }
-
-    /// As [`Fs::read_as`], for a reader that may keep the access time.
+    /// As [`Fs::read`], for another kind of reader, or one that may keep the access time.
     pub fn read_with(
         &self,
         ino: InodeNo,
@@ -58,15 +53,7 @@ impl Fs {
         atime: Atime,
     ) -> OpFuture<'_, ReadData> {
         boxed(move || async move {
-            let data = ops::data::read_as(&self.volume, ino, offset, len, kind, atime).await;
-            self.checked(data).await
-        })
-    }
-
-    /// As [`Fs::read_pages`] for pages that the cache may dirty. It also updates the access time.
-    pub fn access_pages(&self, ino: InodeNo, offset: u64, len: u32) -> OpFuture<'_, ReadData> {
-        boxed(move || async move {
-            let data = ops::data::fill_pages(&self.volume, ino, offset, len, PageUse::AccessAndChange).await;
+            let data = ops::data::read(&self.volume, ino, offset, len, kind, atime).await;
             self.checked(data).await
         })
     }
@@ -109,7 +96,8 @@ impl Fs {
             if tracing::enabled!(tracing::Level::DEBUG) && self.may_ship(ino) {
                 tracing::debug!(inode = %ino, call = %"write", reason = "it goes through the page cache", "not shipped");
             }
-            let write = || ops::data::write_as(&self.volume, ino, (offset_bytes, &data), (flags, true), caller);
+            let request = WriteRequest { ino, flags, caller, is_cached: true };
+            let write = || ops::data::write(&self.volume, request, offset_bytes, &data);
             Ok(self.run_change(write).await?.len)
         })
     }

@@ -2,27 +2,31 @@
 
 use super::{Fs, OpFuture, ReadData};
 use crate::ops;
-use crate::ops::data::Written;
+use crate::ops::data::{PageUse, ReadKind, WriteRequest, Written};
 use crate::types::fast::boxed;
 use crate::types::{Caller, InodeNo, SeekTarget, WriteFlags};
+use crate::volume::atime::Atime;
 
 impl Fs {
     /// # Errors
     /// As [`ops::data::read`].
     pub fn read(&self, ino: InodeNo, offset_bytes: u64, len_bytes: u32) -> OpFuture<'_, ReadData> {
-        boxed(
-            move || async move { self.checked(ops::data::read(&self.volume, ino, offset_bytes, len_bytes).await).await },
-        )
+        self.read_with(ino, offset_bytes, len_bytes, ReadKind::Uncached, Atime::Update)
     }
 
-    /// As [`Fs::read`], for a page cache that keeps the data until it is invalidated. With `changes`, the cache may
-    /// dirty the pages and write them back later.
+    /// As [`Fs::read`], for a page cache that keeps the data until it is invalidated.
     ///
     /// # Errors
     /// As [`ops::data::read`].
-    pub fn read_pages(&self, ino: InodeNo, offset_bytes: u64, len_bytes: u32, changes: bool) -> OpFuture<'_, ReadData> {
+    pub fn read_pages(
+        &self,
+        ino: InodeNo,
+        offset_bytes: u64,
+        len_bytes: u32,
+        usage: PageUse,
+    ) -> OpFuture<'_, ReadData> {
         boxed(move || async move {
-            self.checked(ops::data::read_pages(&self.volume, ino, offset_bytes, len_bytes, changes).await).await
+            self.checked(ops::data::read_pages(&self.volume, ino, offset_bytes, len_bytes, usage).await).await
         })
     }
 
@@ -47,7 +51,8 @@ impl Fs {
             if let Some(shipped) = self.try_shipping(ino, ship).await {
                 return self.checked(shipped).await;
             }
-            let write = || ops::data::write(&self.volume, ino, offset_bytes, &data, flags, caller);
+            let request = WriteRequest { ino, flags, caller, is_cached: false };
+            let write = || ops::data::write(&self.volume, request, offset_bytes, &data);
             Ok(self.run_change(write).await?.len)
         })
     }
@@ -67,7 +72,8 @@ impl Fs {
         boxed(move || async move {
             let flags = WriteFlags { from_cache: true, ..flags };
             let _changing = self.begin_write(ino, offset_bytes, data.len(), flags).await?;
-            let write = || ops::data::write(&self.volume, ino, offset_bytes, &data, flags, Caller::default());
+            let request = WriteRequest { ino, flags, caller: Caller::default(), is_cached: false };
+            let write = || ops::data::write(&self.volume, request, offset_bytes, &data);
             // There is no lease check: the reply reveals no data, and the kernel must be able to drop its dirty pages
             // after the lease has expired.
             let _permit = self.volume.gate.pass().await?;

@@ -56,7 +56,7 @@ impl Fs {
 
     pub(super) async fn maintain_directory_quotas(&self) {
         let directories = &self.volume.quotas.directories;
-        while let Either::Right(_) = select(self.until_stopped(), pin!(directories.maintenance.notified())).await {
+        while let Either::Right(_) = select(self.until_unmounting(), pin!(directories.maintenance.notified())).await {
             self.handle_background_result(self.if_writable(maintenance::correct_format(&self.volume)).await);
             let walks = Box::pin(maintenance::finish_walks(&self.volume));
             let done = interruptible(Box::new(self.stopped.subscribe()), walks).await;

@@ -139,9 +139,10 @@ impl Fs {
     }
 
     /// Ready when the volume is about to be unmounted.
-    pub async fn until_unmounting(&self) {
+    pub fn until_unmounting(&self) -> Pin<Box<dyn Future<Output = ()> + Send + '_>> {
+        let mut stopped = self.stopped.subscribe();
         // This cannot fail: the sender exists as long as `self`.
-        self.stopped.subscribe().wait_for(|stopped| *stopped).await.ok();
+        Box::pin(async move { _ = stopped.wait_for(|stopped| *stopped).await })
     }
 
     /// Ready when this node has withdrawn.

@@ -46,6 +46,6 @@ impl Fs {
             self.volume.env.sleep(BATCH).await;
         };
         let withdrawn = pin!(self.until_withdrawn());
-        matches!(select(select(self.until_stopped(), withdrawn), pin!(batch)).await, Either::Right(_))
+        matches!(select(select(self.until_unmounting(), withdrawn), pin!(batch)).await, Either::Right(_))
     }
 }

@@ -23,19 +23,6 @@ impl Fs {
         &'a self,
         ino: InodeNo,
         after: u64,
-        emit: &'a mut (dyn FnMut(&DirEntry) -> bool + Send),
-    ) -> OpFuture<'a, ()> {
-        self.readdir_with(ino, after, Atime::Update, emit)
-    }
-
-    /// As [`Fs::readdir`], for a reader that may keep the access time.
-    ///
-    /// # Errors
-    /// As [`Fs::readdir`].
-    pub fn readdir_with<'a>(
-        &'a self,
-        ino: InodeNo,
-        after: u64,
         atime: Atime,
         emit: &'a mut (dyn FnMut(&DirEntry) -> bool + Send),
     ) -> OpFuture<'a, ()> {
@@ -51,36 +38,14 @@ impl Fs {
 
     /// As [`Fs::readdir`], with attributes. Each entry that `emit` accepts gains one reference, except `.` and `..`.
     ///
+    /// It omits attributes that a peer's change of the directory may have outdated. The last argument of `emit` is then
+    /// false, the attributes are those of the directory, and the entry gains no reference.
+    ///
     /// # Errors
     /// As [`ops::readdir::readdirplus`]. An error after the first entry is left to the next call, because the host must
     /// receive the entries to drop their references later. The exception is `Withdrawn`, after which references do not
     /// matter.
     pub fn readdirplus<'a>(
-        &'a self,
-        ino: InodeNo,
-        after: u64,
-        emit: &'a mut (dyn FnMut(&DirEntry, &Attr) -> bool + Send),
-    ) -> OpFuture<'a, ()> {
-        boxed(move || async move {
-            self.check_not_scratch(ino)?;
-            self.throttle().await;
-            let mut has_emitted = false;
-            let mut emit = |entry: &DirEntry, attr: &Attr| {
-                let is_taken = emit(entry, attr);
-                has_emitted |= is_taken;
-                is_taken
-            };
-            let listed = ops::readdir::readdirplus(&self.volume, ino, after, &mut emit).await;
-            self.checked_listing(listed, has_emitted).await
-        })
-    }
-
-    /// As [`Fs::readdirplus`], but omits attributes that a peer's change of the directory may have outdated. The last
-    /// argument of `emit` is then false, the attributes are those of the directory, and the entry gains no reference.
-    ///
-    /// # Errors
-    /// As [`Fs::readdirplus`].
-    pub fn readdirplus_or_names<'a>(
         &'a self,
         ino: InodeNo,
         after: u64,
@@ -97,20 +62,16 @@ impl Fs {
                 is_taken
             };
             let listed = match self.ship_readdir(ino, after, &mut |entry, dir| emit(entry, dir, false)).await {
-                Ok(Some(after)) => ops::readdir::readdirplus_or_names(&self.volume, ino, after, atime, &mut emit).await,
+                Ok(Some(after)) => ops::readdir::readdirplus(&self.volume, ino, after, atime, &mut emit).await,
                 shipped => shipped.map(drop),
             };
-            self.checked_listing(listed, has_emitted).await
-        })
-    }
-
-    async fn checked_listing(&self, listed: Result<(), FsError>, has_emitted: bool) -> Result<(), FsError> {
-        match self.checked(listed).await {
-            Err(error) if has_emitted && !matches!(error, FsError::Withdrawn) => {
-                tracing::debug!(%error, "readdir ended early");
-                Ok(())
+            match self.checked(listed).await {
+                Err(error) if has_emitted && !matches!(error, FsError::Withdrawn) => {
+                    tracing::debug!(%error, "readdir ended early");
+                    Ok(())
+                }
+                listed => listed,
             }
-            listed => listed,
-        }
+        })
     }
 }

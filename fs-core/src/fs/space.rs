@@ -45,13 +45,9 @@ impl Fs {
         Box::pin(async move {
             let end = offset_bytes.checked_add(len_bytes).ok_or(FsError::TooLarge)?;
             let _changing = self.begin_change([(ino, Part::Bytes(offset_bytes..end))]).await?;
-            let allocated = async {
-                let allocate =
-                    || ops::allocate::fallocate(&self.volume, ino, offset_bytes..end, how, caller, should_continue);
-                self.with_contention_retry(allocate).await?;
-                self.sync_if_required(()).await
-            };
-            self.checked(allocated.await).await
+            let allocate =
+                || ops::allocate::fallocate(&self.volume, ino, offset_bytes..end, how, caller, should_continue);
+            self.checked(self.retry_and_sync(allocate).await).await
         })
     }
 
@@ -71,15 +67,7 @@ impl Fs {
     ///
     /// # Errors
     /// As [`ops::grow::grow`].
-    pub fn grow(&self) -> OpFuture<'_, u64> {
-        self.grow_with(Unreported::Refuse)
-    }
-
-    /// As [`Fs::grow`], with a choice for peers that do not report their device size.
-    ///
-    /// # Errors
-    /// As [`ops::grow::grow`].
-    pub fn grow_with(&self, unreported: Unreported) -> OpFuture<'_, u64> {
+    pub fn grow(&self, unreported: Unreported) -> OpFuture<'_, u64> {
         Box::pin(async move {
             let blocks = self.checked(ops::grow::grow(&self.volume, unreported).await).await?;
             Ok(blocks.saturating_mul(self.volume.block_size().bytes_u64()))

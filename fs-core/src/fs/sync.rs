@@ -42,15 +42,7 @@ impl Fs {
             self.volume.disk.health.check()?;
             self.handle_background_result(self.free_queued_orphans().await);
             self.checked(mount::counts::refresh_with_timeout(&self.volume).await).await?;
-            let counts = self.volume.counts();
-            let number = |count: i64| u64::try_from(count).unwrap_or(0);
-            Ok(Statfs {
-                block_size_bytes: self.volume.block_size().bytes_u32(),
-                blocks_total: number(counts.total),
-                blocks_free: number(counts.free),
-                inodes_used: number(counts.dinodes),
-                name_max_bytes: 255,
-            })
+            Ok(self.known_statfs())
         })
     }
 

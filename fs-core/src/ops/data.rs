@@ -30,12 +30,6 @@ pub(super) fn check_regular(dinode: &Dinode) -> Result<(), FsError> {
     }
 }
 
-/// # Errors
-/// `IsDirectory`, `Invalid`; read errors.
-pub(crate) async fn read(volume: &Volume, ino: InodeNo, offset: u64, len: u32) -> Result<ReadData, FsError> {
-    read_as(volume, ino, offset, len, ReadKind::Uncached, Atime::Update).await
-}
-
 /// The kind of cache between a read and the program.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ReadKind {
@@ -47,7 +41,9 @@ pub enum ReadKind {
     Direct,
 }
 
-pub(crate) async fn read_as(
+/// # Errors
+/// `IsDirectory`, `Invalid`; read errors.
+pub(crate) async fn read(
     volume: &Volume,
     ino: InodeNo,
     offset: u64,
@@ -81,31 +77,21 @@ pub(crate) async fn read_as(
     Ok(data)
 }
 
-/// As [`read`], for a page cache that keeps the data while this node holds the glock. With `changes`, the cache may
-/// dirty the pages without notice, so the node takes the glock exclusively.
-///
-/// # Errors
-/// As [`read`].
-pub(crate) async fn read_pages(
-    volume: &Volume,
-    ino: InodeNo,
-    offset: u64,
-    len: u32,
-    changes: bool,
-) -> Result<ReadData, FsError> {
-    fill_pages(volume, ino, offset, len, if changes { PageUse::Change } else { PageUse::Read }).await
-}
-
 /// What the page cache does with the data of a read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum PageUse {
+pub enum PageUse {
     Read,
+    /// It may dirty the pages without notice, so the node takes the glock exclusively.
     Change,
     /// As `Change`, and the read counts as an access.
     AccessAndChange,
 }
 
-pub(crate) async fn fill_pages(
+/// As [`read`], for a page cache that keeps the data while this node holds the glock.
+///
+/// # Errors
+/// As [`read`].
+pub(crate) async fn read_pages(
     volume: &Volume,
     ino: InodeNo,
     offset: u64,
@@ -209,6 +195,16 @@ async fn store_access_time(volume: &Volume, ino: InodeNo, guard: &mut GlockGuard
     }
 }
 
+/// What all steps of a write have in common.
+#[derive(Clone, Copy)]
+pub(crate) struct WriteRequest {
+    pub(crate) ino: InodeNo,
+    pub(crate) flags: WriteFlags,
+    pub(crate) caller: Caller,
+    /// The page cache has the data already, and keeps it while this node holds the glock.
+    pub(crate) is_cached: bool,
+}
+
 /// The result of a write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Written {
@@ -228,27 +224,15 @@ pub struct Written {
 /// errors.
 pub(crate) async fn write(
     volume: &Volume,
-    ino: InodeNo,
+    request: WriteRequest,
     offset: u64,
     data: &[u8],
-    how: WriteFlags,
-    caller: Caller,
 ) -> Result<Written, FsError> {
-    write_as(volume, ino, (offset, data), (how, false), caller).await
-}
-
-/// As [`write()`]. With `is_cached`, the page cache has the data already and keeps it while this node holds the glock.
-pub(crate) async fn write_as(
-    volume: &Volume,
-    ino: InodeNo,
-    (offset, data): (u64, &[u8]),
-    (how, is_cached): (WriteFlags, bool),
-    caller: Caller,
-) -> Result<Written, FsError> {
+    let WriteRequest { ino, flags: how, caller, is_cached } = request;
     volume.check_writable()?;
     if how.direct
         && !(how.append || how.from_cache || is_cached)
-        && let Some(dinode) = write_in_place(volume, ino, (offset, data), how, caller).await?
+        && let Some(dinode) = write_in_place(volume, request, offset, data).await?
     {
         volume.disk.meter.file_written(data.len());
         if is_synchronous(&dinode, how) {
@@ -293,7 +277,7 @@ pub(crate) async fn write_as(
     let mut failed = None;
     while done < data.len() {
         let at = start + done as u64;
-        match write_step(volume, ino, at, data.get(done..).unwrap_or_default(), how, caller).await {
+        match write_step(volume, request, at, data.get(done..).unwrap_or_default()).await {
             Ok(len) => done += len,
             // Writeback continues with the next block, which may already be allocated. The kernel will not send the
             // data again.
@@ -378,17 +362,11 @@ async fn check_shippable(volume: &Volume, dinode: &Dinode, start: u64, len: usiz
 
 /// Does a direct write concurrently with those of peers or of this node. Returns `None` if it must be the glock's only
 /// holder.
-async fn write_in_place(
-    volume: &Volume,
-    ino: InodeNo,
-    (offset, data): (u64, &[u8]),
-    how: WriteFlags,
-    caller: Caller,
-) -> Result<Option<Dinode>, FsError> {
-    if !how.sync && volume.glocks.prefers_deferred(ino).await? {
-        return Box::pin(deferred::write(volume, ino, offset, data)).await;
+async fn write_in_place(volume: &Volume, write: WriteRequest, at: u64, data: &[u8]) -> Result<Option<Dinode>, FsError> {
+    if !write.flags.sync && volume.glocks.prefers_deferred(write.ino).await? {
+        return Box::pin(deferred::write(volume, write.ino, at, data)).await;
     }
-    overwrite(volume, ino, offset, data, caller).await
+    overwrite(volume, write.ino, at, data, write.caller).await
 }
 
 /// Removes the data that a failed write has added beyond `size`. The glock has been held since that was the file's
@@ -423,14 +401,7 @@ fn before_eof(data: &[u8], start: u64, size: u64) -> &[u8] {
 
 /// Writes as much of `data` as fits one transaction, or as little as one block if space is short. Returns the number of
 /// bytes written.
-async fn write_step(
-    volume: &Volume,
-    ino: InodeNo,
-    offset: u64,
-    data: &[u8],
-    how: WriteFlags,
-    caller: Caller,
-) -> Result<usize, FsError> {
+async fn write_step(volume: &Volume, request: WriteRequest, offset: u64, data: &[u8]) -> Result<usize, FsError> {
     let block_bytes = volume.block_size().bytes_u64();
     let touched = offset.saturating_add(data.len() as u64).div_ceil(block_bytes) - offset / block_bytes;
     let mut blocks = touched.min(content::WRITE_BLOCKS_MAX);
@@ -439,21 +410,15 @@ async fn write_step(
         // Each attempt ends at a block boundary.
         let end = (offset / block_bytes).saturating_add(blocks).saturating_mul(block_bytes);
         let len = usize::try_from(end - offset).unwrap_or(usize::MAX).min(data.len());
-        match try_write(volume, ino, offset, data.get(..len).unwrap_or_default(), how, caller).await {
+        match try_write(volume, request, offset, data.get(..len).unwrap_or_default()).await {
             Ok(()) => return Ok(len),
             Err(error) => retry.prepare(error, &mut blocks).await?,
         }
     }
 }
 
-async fn try_write(
-    volume: &Volume,
-    ino: InodeNo,
-    offset: u64,
-    data: &[u8],
-    how: WriteFlags,
-    caller: Caller,
-) -> Result<(), FsError> {
+async fn try_write(volume: &Volume, request: WriteRequest, offset: u64, data: &[u8]) -> Result<(), FsError> {
+    let WriteRequest { ino, flags: how, caller, .. } = request;
     let mut dinode = volume.dinode(ino).await?;
     // Writeback does not identify the writer, so the quota limits always apply.
     let mut stage = Stage::new(volume, ino);

@@ -4,7 +4,7 @@ use crate::error::{CorruptKind, FsError};
 use crate::format::dinode::Dinode;
 use crate::glock::service::{Mode, Name};
 use crate::ops::data::accessed;
-use crate::ops::lookup::{check_directory, lookup};
+use crate::ops::lookup::check_directory;
 use crate::ops::statahead;
 use crate::prefetch::scan as prefetch;
 use crate::types::{Attr, DirEntry, InodeNo};
@@ -42,44 +42,11 @@ pub(crate) async fn readdir(
     if atime == Atime::Update { accessed(volume, &dir).await } else { Ok(()) }
 }
 
-/// Emits each entry with its attributes. While a peer changes the directory, that takes a lookup for each.
+/// Takes the directory's glock once for each batch of entries. See [`crate::fs::Fs::readdirplus`].
 ///
 /// # Errors
 /// `NotDirectory`; read errors.
 pub(crate) async fn readdirplus(
-    volume: &Volume,
-    ino: InodeNo,
-    mut after: u64,
-    emit: &mut (dyn FnMut(&DirEntry, &Attr) -> bool + Send),
-) -> Result<(), FsError> {
-    loop {
-        let mut names = Vec::new();
-        let mut emit_or_defer = |entry: &DirEntry, attr: &Attr, has_attr: bool| {
-            if has_attr {
-                return names.is_empty() && emit(entry, attr);
-            }
-            names.push(entry.clone());
-            names.len() < BATCH
-        };
-        readdirplus_or_names(volume, ino, after, Atime::Update, &mut emit_or_defer).await?;
-        let Some(last) = names.last() else { return Ok(()) };
-        after = last.cookie;
-        for entry in names {
-            let attr = match lookup(volume, ino, &entry.name).await {
-                Err(FsError::NotFound) => continue,
-                found => found?,
-            };
-            let held = volume.refs.adopt(attr.ino);
-            if !emit(&DirEntry { ino: attr.ino, kind: attr.kind, ..entry }, &attr) {
-                return Ok(());
-            }
-            held.keep();
-        }
-    }
-}
-
-/// Takes the directory's glock once for each batch of entries. See [`crate::fs::Fs::readdirplus_or_names`].
-pub(crate) async fn readdirplus_or_names(
     volume: &Volume,
     ino: InodeNo,
     mut after: u64,

@@ -11,6 +11,7 @@ use fs_core::types::attr::{
     Allocation, Attr, Caller, Capabilities, FileKind, InodeFlags, NewTime, OpenFlags, RenameMode, SetAttr, SetXattr,
     Setgid, Timestamp, WriteFlags, XattrMode,
 };
+use fs_core::volume::atime::Atime;
 use posix_model::acl::Acl;
 use posix_model::errno::{EBADF, EEXIST, EINVAL, EIO, EISDIR, ENOENT, ENOTDIR, EOPNOTSUPP, Errno};
 use posix_model::flags::Flags;
@@ -347,7 +348,7 @@ impl Runner {
             Op::List { path } => {
                 let ino = self.resolve(lookups, path).await?.ino;
                 let mut names = Vec::new();
-                fs.readdir(ino, 0, &mut |entry| {
+                fs.readdir(ino, 0, Atime::Update, &mut |entry| {
                     names.push(String::from_utf8(entry.name.clone()).unwrap());
                     true
                 })

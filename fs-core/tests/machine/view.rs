@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use fs_core::error::FsError;
 use fs_core::fs::Fs;
 use fs_core::types::addr::InodeNo;
+use fs_core::volume::atime::Atime;
 use posix_model::acl::Acl;
 use posix_model::flags::Flags;
 use posix_model::op::{Kind, Stat};
@@ -42,7 +43,7 @@ pub(crate) async fn read_tree(fs: &Fs, root: InodeNo) -> Result<View, FsError> {
         match stat.kind {
             Kind::Directory => {
                 let mut found = Vec::new();
-                fs.readdirplus(ino, 0, &mut |entry, attr| {
+                fs.readdirplus(ino, 0, Atime::Update, &mut |entry, attr, _| {
                     if entry.name != b"." && entry.name != b".." {
                         found.push((String::from_utf8_lossy(&entry.name).into_owned(), *attr));
                     }

@@ -15,6 +15,7 @@ use fs_core::format::meta::{self, BlockKind};
 use fs_core::fs::{Fs, MountOptions};
 use fs_core::types::addr::{BlockAddr, InodeNo};
 use fs_core::types::attr::{RenameMode, Timestamp, WriteFlags};
+use fs_core::volume::atime::Atime;
 use test_kit::disk::YieldingDisk;
 use zerocopy::FromBytes;
 
@@ -127,7 +128,7 @@ fn directory_cycle_causes_no_deadlock() {
             fs.getattr(parent).await.unwrap();
             let first = async {
                 match operation {
-                    0 => fs.readdirplus(dir, 0, &mut |_, _| true).await.err(),
+                    0 => fs.readdirplus(dir, 0, Atime::Update, &mut |_, _, _| true).await.err(),
                     1 => fs.rmdir(dir, b"up").await.err(),
                     2 => fs.unlink(dir, b"liar").await.err(),
                     3 => fs.rename(dir, b"up", dir, b"other", RenameMode::Replace, ROOT).await.err(),

@@ -7,6 +7,7 @@ use block::device::{BlockDevice, Durability, Geometry, IoBuf, IoFuture};
 use fs_core::format::block_size::BlockSize;
 use fs_core::fs::{Fs, MountOptions};
 use fs_core::glock::service::{Mode, Name};
+use fs_core::ops::data::PageUse;
 use fs_core::types::InodeNo;
 use fs_core::types::attr::{Capabilities, InodeFlags, WriteFlags};
 use parking_lot::Mutex;
@@ -240,7 +241,7 @@ async fn omitted_checksum_is_restored_in_time_and_at_unmount() {
         let file = node.create(node.fs.root(), "file", &pattern(1, 5000)).await;
         node.demote(file).await;
         node.write_and_demote(file, 0, b"new").await;
-        assert_eq!(*node.fs.read_pages(file, 0, 3, true).await.unwrap(), *b"new");
+        assert_eq!(*node.fs.read_pages(file, 0, 3, PageUse::Change).await.unwrap(), *b"new");
         if occasion == "timer beside a reader" {
             node.peers.demote(Name::inode(file), Mode::Shared).await;
         }

@@ -12,6 +12,7 @@ use fs_core::fs::{Fs, MountOptions};
 use fs_core::quota::{QuotaId, QuotaMode, SetQuota, request_recount};
 use fs_core::types::addr::InodeNo;
 use fs_core::types::attr::{Allocation, Attr, FileKind, RenameMode, SetAttr, WriteFlags};
+use fs_core::volume::atime::Atime;
 
 use crate::common::checker::{errors_with_quotas, findings};
 use crate::common::{ForkDisk, Maker, ROOT, Rng, TickingEnv, assert_fsck_clean, new_volume, run};
@@ -53,11 +54,11 @@ async fn du(fs: &Fs, top: InodeNo) -> BTreeMap<InodeNo, u64> {
     while let Some(attr) = stack.pop() {
         found.insert(attr.ino, attr.sectors * 512 / u64::from(attr.block_size_bytes));
         if attr.kind == FileKind::Directory {
-            let mut push = |entry: &fs_core::types::attr::DirEntry, attr: &Attr| {
+            let mut push = |entry: &fs_core::types::attr::DirEntry, attr: &Attr, _| {
                 stack.extend((!entry.is_special()).then_some(*attr));
                 true
             };
-            fs.readdirplus(attr.ino, 0, &mut push).await.unwrap();
+            fs.readdirplus(attr.ino, 0, Atime::Update, &mut push).await.unwrap();
         }
     }
     found

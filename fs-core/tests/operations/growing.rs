@@ -6,6 +6,7 @@ use block::device::Operation;
 use block::faulty::FaultyDevice;
 use fs_core::error::FsError;
 use fs_core::format::block_size::BlockSize;
+use fs_core::ops::device_size::Unreported;
 use fs_core::types::attr::WriteFlags;
 use test_kit::disk::VolatileDisk;
 
@@ -33,9 +34,9 @@ fn full_volume_grows_into_the_added_space() {
                 end += MIB;
             }
             assert_eq!(fs.statfs().await.unwrap().blocks_free, 0, "{context}");
-            let added = fs.grow().await.unwrap();
+            let added = fs.grow(Unreported::Refuse).await.unwrap();
             assert!(added > 110 * MIB, "{context}: {added}");
-            assert_eq!(fs.grow().await.unwrap(), 0, "{context}: there is nothing more");
+            assert_eq!(fs.grow(Unreported::Refuse).await.unwrap(), 0, "{context}: there is nothing more");
             let after = fs.statfs().await.unwrap();
             assert_eq!((after.blocks_total - before.blocks_total) * u64::from(bytes), added, "{context}");
             for _ in 0..100 {
@@ -62,7 +63,7 @@ fn a_volume_becomes_many_times_as_large() {
         let size = BlockSize::new(512).unwrap();
         let disk = Arc::new(new_volume_of(32 * MIB, size, 1).await.enlarged(24 << 30));
         let fs = mount(disk.clone(), CACHE_BYTES, false).await.unwrap();
-        let added = fs.grow().await.unwrap();
+        let added = fs.grow(Unreported::Refuse).await.unwrap();
         assert!(added > 23 << 30, "{added}");
         fs.unmount().await.unwrap();
         let errors = checker::errors(disk.clone()).await;
@@ -84,7 +85,7 @@ fn power_cut_during_grow_leaves_the_old_or_the_new_size() {
             let device = FaultyDevice::new(volatile.clone());
             let fs = mount(Arc::new(device.clone()), CACHE_BYTES, false).await.unwrap();
             device.fail_from(Operation::Write, writes);
-            let is_done = fs.grow().await.is_ok();
+            let is_done = fs.grow(Unreported::Refuse).await.is_ok();
             let disk: Arc<ForkDisk> = Arc::new(volatile.after_some_power_cut(&mut rng));
             let context = format!("{writes} writes");
             let fs = mount(disk.clone(), CACHE_BYTES, false).await.unwrap();
@@ -105,11 +106,11 @@ fn read_only_or_frozen_volume_refuses_to_grow() {
     run(async {
         let disk = Arc::new(new_volume(Maker::Lunfs, BlockSize::MAX).await.enlarged(100 * MIB));
         let fs = mount(disk.clone(), CACHE_BYTES, true).await.unwrap();
-        assert!(matches!(fs.grow().await, Err(FsError::ReadOnly)));
+        assert!(matches!(fs.grow(Unreported::Refuse).await, Err(FsError::ReadOnly)));
         fs.unmount().await.unwrap();
         let fs = mount(disk.clone(), CACHE_BYTES, false).await.unwrap();
         fs.freeze().await.unwrap();
-        assert!(matches!(fs.grow().await, Err(FsError::Frozen)));
+        assert!(matches!(fs.grow(Unreported::Refuse).await, Err(FsError::Frozen)));
         fs.thaw();
         fs.unmount().await.unwrap();
         assert_fsck_clean(&disk, "as it was");

@@ -10,6 +10,7 @@ use fs_core::fs::{Fs, MountOptions, NewOwner, OpFuture, Replay, Synchronous};
 use fs_core::quota::QuotaMode;
 use fs_core::types::addr::InodeNo;
 use fs_core::types::attr::{Allocation, Caller, RenameMode, SetAttr, SetXattr};
+use fs_core::volume::atime::Atime;
 use test_kit::disk::VolatileDisk;
 
 use crate::common::{
@@ -103,7 +104,7 @@ async fn state(device: Arc<dyn BlockDevice>) -> Vec<String> {
     let fs = mounted(device, MountOptions { read_only: true, ..MountOptions::default() }).await.unwrap();
     let mut found = Vec::new();
     let mut entries = Vec::new();
-    fs.readdir(fs.root(), 0, &mut |entry| {
+    fs.readdir(fs.root(), 0, Atime::Update, &mut |entry| {
         entries.push((String::from_utf8_lossy(&entry.name).into_owned(), entry.ino));
         true
     })

@@ -4,9 +4,10 @@ use std::sync::Arc;
 
 use fs_core::fs::{Fs, MountOptions};
 use fs_core::glock::service::Name;
-use fs_core::ops::data::ReadKind;
+use fs_core::ops::data::{PageUse, ReadKind};
 use fs_core::types::addr::InodeNo;
 use fs_core::types::attr::{Attr, DirEntry, SetAttr, SetXattr, WriteFlags};
+use fs_core::volume::atime::Atime;
 use futures_util::StreamExt;
 use test_kit::disk::YieldingDisk;
 
@@ -60,7 +61,7 @@ pub(crate) async fn reads(fs: &Fs, work: impl Future<Output = ()>) -> (usize, us
 async fn read_page(fs: &Fs, ino: InodeNo, page: usize, kind: ReadKind) -> Vec<u8> {
     // The time that a FUSE request takes.
     tokio::task::yield_now().await;
-    fs.read_as(ino, (page * PAGE) as u64, PAGE as u32, kind).await.unwrap().to_vec()
+    fs.read_with(ino, (page * PAGE) as u64, PAGE as u32, kind, Atime::Update).await.unwrap().to_vec()
 }
 
 async fn read_pages(pages: impl Iterator<Item = usize>, kind: ReadKind) -> (usize, usize) {
@@ -118,7 +119,7 @@ async fn a_backup_reads_leaves_dinodes_and_data_in_bulk() {
         names.extend(str::from_utf8(&entry.name).unwrap().parse::<u64>());
         true
     };
-    let (leaves, _) = reads(&fs, async { fs.readdir(fs.root(), 0, &mut note).await.unwrap() }).await;
+    let (leaves, _) = reads(&fs, async { fs.readdir(fs.root(), 0, Atime::Update, &mut note).await.unwrap() }).await;
     let stat = async {
         for name in &names {
             inodes.push(fs.lookup(fs.root(), name.to_string().as_bytes()).await.unwrap().ino);
@@ -127,7 +128,7 @@ async fn a_backup_reads_leaves_dinodes_and_data_in_bulk() {
     let (dinodes, _) = reads(&fs, stat).await;
     let read = async {
         for (name, ino) in names.iter().zip(inodes) {
-            assert!(*fs.read_pages(ino, 0, 8192, false).await.unwrap() == *pattern(*name, 4096));
+            assert!(*fs.read_pages(ino, 0, 8192, PageUse::Read).await.unwrap() == *pattern(*name, 4096));
         }
     };
     let (data, _) = reads(&fs, read).await;
@@ -142,14 +143,14 @@ async fn long_readdirplus_reads_its_dinodes_in_bulk() {
     let ((fs, ..), mut after, mut count) = (cold(10_000, 0).await, 0, 0);
     let list = async {
         for end in (200..=10_000).step_by(200) {
-            let (from, mut emit) = (after, |entry: &DirEntry, _: &Attr| {
+            let (from, mut emit) = (after, |entry: &DirEntry, _: &Attr, _| {
                 let fits = count < end;
                 if fits {
                     (after, count) = (entry.cookie, count + 1);
                 }
                 fits
             });
-            fs.readdirplus(fs.root(), from, &mut emit).await.unwrap();
+            fs.readdirplus(fs.root(), from, Atime::Update, &mut emit).await.unwrap();
         }
     };
     let (requests, _) = reads(&fs, list).await;
@@ -159,12 +160,12 @@ async fn long_readdirplus_reads_its_dinodes_in_bulk() {
 /// Lists `dir` with attributes, and then lets the background work run.
 pub(crate) async fn children(fs: &Fs, dir: InodeNo) -> Vec<InodeNo> {
     let mut found = Vec::new();
-    let mut note = |entry: &DirEntry, _: &Attr| {
+    let mut note = |entry: &DirEntry, _: &Attr, _| {
         found.extend((!entry.is_special()).then_some(entry.ino));
         true
     };
     fs.note_opendir(dir);
-    fs.readdirplus(dir, 0, &mut note).await.unwrap();
+    fs.readdirplus(dir, 0, Atime::Update, &mut note).await.unwrap();
     settle(fs).await;
     found
 }
@@ -237,7 +238,7 @@ async fn first_read_after_a_listing_prefetches_a_bounded_amount() {
     const SIZE: usize = 100 << 10;
     let (fs, ..) = cold(200, SIZE).await;
     let files = children(&fs, fs.root()).await;
-    let read = async |ino| assert_eq!(fs.read_pages(ino, 0, SIZE as u32, false).await.unwrap().len(), SIZE);
+    let read = async |ino| assert_eq!(fs.read_pages(ino, 0, SIZE as u32, PageUse::Read).await.unwrap().len(), SIZE);
     let (_, bytes) = reads(&fs, read(files[0])).await;
     let (requests, _) = reads(&fs, futures_util::stream::iter(files).for_each(read)).await;
     assert!(bytes < 1 << 20 && requests < 60, "{bytes} bytes for one file, {requests} reads for the others");

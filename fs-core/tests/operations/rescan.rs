@@ -12,6 +12,7 @@ use fs_core::fs::{Fs, MountOptions};
 use fs_core::glock::service::{AcquireFuture, Grant, JournalWriters, Kind, Mode, Name};
 use fs_core::types::addr::InodeNo;
 use fs_core::types::attr::{Attr, DirEntry, SetAttr};
+use fs_core::volume::atime::Atime;
 use parking_lot::Mutex;
 
 use super::fake_locks::FakeLocks;
@@ -82,7 +83,7 @@ impl Node {
 
     /// Takes a reference to each file with readdirplus.
     async fn list_all(&self) {
-        self.fs.readdirplus(self.fs.root(), 0, &mut |_: &DirEntry, _: &Attr| true).await.unwrap();
+        self.fs.readdirplus(self.fs.root(), 0, Atime::Update, &mut |_: &DirEntry, _: &Attr, _| true).await.unwrap();
     }
 
     /// The inode glock requests and the disk reads of `work`.

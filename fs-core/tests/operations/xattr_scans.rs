@@ -11,6 +11,7 @@ use fs_core::fs::Fs;
 use fs_core::glock::service::Name;
 use fs_core::types::addr::{BlockAddr, InodeNo};
 use fs_core::types::attr::{DirEntry, SetAttr, SetXattr};
+use fs_core::volume::atime::Atime;
 
 use super::acls::acl;
 use super::corruption::corrupt;
@@ -71,7 +72,7 @@ async fn scan_reads_attributes_in_bulk_and_only_if_it_needs_them() {
                 entries.push(entry.clone());
                 true
             };
-            fs.readdir(fs.root(), 0, &mut note).await.unwrap();
+            fs.readdir(fs.root(), 0, Atime::Update, &mut note).await.unwrap();
             for entry in entries.iter().filter(|entry| !entry.is_special()) {
                 files.push(fs.lookup(fs.root(), &entry.name).await.unwrap().ino);
             }

@@ -22,7 +22,7 @@ impl Handlers {
             has_entries |= is_added;
             is_added
         };
-        match self.fs.readdir_with(self.inode(node)?, after, requester.atime(), &mut note).await {
+        match self.fs.readdir(self.inode(node)?, after, requester.atime(), &mut note).await {
             // Return the entries so far; the next request meets the error again. After a withdrawal or eviction, even
             // those entries are unreliable.
             Err(error) if has_entries && !matches!(error, FsError::Withdrawn) => {
@@ -56,7 +56,7 @@ impl Handlers {
             }
             fits
         };
-        match self.fs.readdirplus_or_names(ino, after, requester.atime(), &mut gather).await {
+        match self.fs.readdirplus(ino, after, requester.atime(), &mut gather).await {
             // An unreadable dinode must not hide the other entries.
             Err(error) if error.is_unreadable() => {
                 return self.readdir_without_attributes(requester, node, after, add).await;

@@ -28,7 +28,7 @@ pub async fn add_journals(fs: &Fs, count: u32) -> Result<Journals, FsError> {
 
 /// Extends the volume to the size of its device.
 pub async fn grow(fs: &Fs, unreported: Unreported) -> Result<Grown, FsError> {
-    let added_bytes = fs.grow_with(unreported).await?;
+    let added_bytes = fs.grow(unreported).await?;
     let space = fs.statfs().await?;
     Ok(Grown { added_bytes, size_bytes: space.blocks_total.saturating_mul(space.block_size_bytes.into()) })
 }

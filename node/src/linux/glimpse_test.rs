@@ -10,6 +10,7 @@ use fs_core::error::FsError;
 use fs_core::fs::{Fs, MountOptions};
 use fs_core::types::attr::{Caller, Timestamp, WriteFlags};
 use fs_core::types::env::Env;
+use fs_core::volume::atime::Atime;
 use tokio::task::JoinHandle;
 
 use super::Identity;
@@ -88,11 +89,11 @@ async fn stat_of_a_changing_file_does_not_demote_the_writer() {
             }
             _ => {
                 let mut seen = None;
-                let mut note = |entry: &fs_core::types::attr::DirEntry, attr: &_| {
+                let mut note = |entry: &fs_core::types::attr::DirEntry, attr: &_, _| {
                     seen = (entry.name == b"log").then_some(*attr).or(seen);
                     true
                 };
-                watcher.fs.readdirplus(root, 0, &mut note).await.unwrap();
+                watcher.fs.readdirplus(root, 0, Atime::Update, &mut note).await.unwrap();
                 watcher.fs.forget(log, 1);
                 seen.unwrap()
             }

@@ -13,6 +13,7 @@ use fs_core::fs::Fs;
 use fs_core::types::attr::{
     Allocation, Attr, DirEntry, FileKind, RenameMode, SeekTarget, SetAttr, SetXattr, WriteFlags,
 };
+use fs_core::volume::atime::Atime;
 use test_kit::disk::ForkDisk;
 
 use crate::common::block_on;
@@ -110,7 +111,7 @@ async fn use_volume(device: Arc<dyn BlockDevice>, read_only: bool) -> Result<(),
             names.push(entry.name.clone());
             names.len() < ENTRIES_MAX
         };
-        expect_no_device_error(fs.readdir(dir, 0, &mut emit).await);
+        expect_no_device_error(fs.readdir(dir, 0, Atime::Update, &mut emit).await);
         for name in names.into_iter().filter(|name| name != b"." && name != b"..") {
             let Some(attr) = expect_no_device_error(fs.lookup(dir, &name).await) else { continue };
             if entries.iter().all(|(_, _, ino)| *ino != attr.ino) {

@@ -9,6 +9,7 @@ use cluster::id::{Span, Tick};
 use fs_core::error::FsError;
 use fs_core::fs::Fs;
 use fs_core::glock::service::{CacheInvalidation, Done};
+use fs_core::ops::data::PageUse;
 use fs_core::types::addr::InodeNo;
 use fs_core::types::attr::WriteFlags;
 use node::runtime::member::Member;
@@ -163,7 +164,8 @@ impl Cache {
                 state.reads_for_store = store.is_some();
                 state.data_version
             };
-            let data = fs.read_pages(ino, offset, SECTOR_BYTES, store.is_some()).await?.to_vec();
+            let usage = if store.is_some() { PageUse::Change } else { PageUse::Read };
+            let data = fs.read_pages(ino, offset, SECTOR_BYTES, usage).await?.to_vec();
             let mut state = inode.state.lock();
             if state.has_pages && state.data_version == version && state.local_changes == 0 {
                 state.pages.insert(offset, (data.clone(), false));

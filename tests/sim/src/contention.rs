@@ -9,6 +9,7 @@ use fs_core::ops::data::ReadKind;
 use fs_core::types::attr::{Capabilities, InodeFlags, Ownership};
 use fs_core::types::credentials::CallerCredentials;
 use fs_core::types::{Caller, InodeNo, OpenFlags, RenameMode, WriteFlags};
+use fs_core::volume::atime::Atime;
 use futures_util::future::join;
 use parking_lot::Mutex;
 
@@ -153,7 +154,13 @@ impl Node {
             }
             Workload::Backup if machine == 1 => {
                 self.fs
-                    .read_as(self.file, step % (2 * BLOCKS) * BLOCK_BYTES, BLOCK_BYTES as u32, ReadKind::Cached)
+                    .read_with(
+                        self.file,
+                        step % (2 * BLOCKS) * BLOCK_BYTES,
+                        BLOCK_BYTES as u32,
+                        ReadKind::Cached,
+                        Atime::Update,
+                    )
                     .await
                     .unwrap();
             }

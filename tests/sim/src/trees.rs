@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use fs_core::fs::Fs;
 use fs_core::types::{Caller, DirEntry, FileKind, InodeNo, SetAttr};
+use fs_core::volume::atime::Atime;
 use parking_lot::Mutex;
 
 use super::contention::Node;
@@ -42,12 +43,12 @@ pub struct WalkCost {
 
 async fn list(fs: &Fs, dir: InodeNo) -> Vec<DirEntry> {
     let mut entries = Vec::new();
-    let mut add = |entry: &DirEntry, _: &_| {
+    let mut add = |entry: &DirEntry, _: &_, _| {
         entries.extend((!entry.is_special()).then(|| entry.clone()));
         true
     };
     fs.note_opendir(dir);
-    fs.readdirplus(dir, 0, &mut add).await.unwrap();
+    fs.readdirplus(dir, 0, Atime::Update, &mut add).await.unwrap();
     entries
 }
 

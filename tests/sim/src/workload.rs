@@ -11,6 +11,7 @@ use fs_core::error::FsError;
 use fs_core::fs::Fs;
 use fs_core::types::addr::InodeNo;
 use fs_core::types::attr::{Caller, DirEntry, RenameMode, SetAttr, SetXattr, WriteFlags};
+use fs_core::volume::atime::Atime;
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
 
@@ -494,7 +495,7 @@ impl Mount {
             (0..NAMES).for_each(|index| names[index] |= entry.name == name(directory, index));
             true
         };
-        self.fs.readdir(self.directories[directory], 0, &mut note).await?;
+        self.fs.readdir(self.directories[directory], 0, Atime::Update, &mut note).await?;
         self.complete(call, &[(Object::Directory(directory), Action::List(names))]);
         Ok(())
     }

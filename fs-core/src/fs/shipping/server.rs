@@ -21,6 +21,7 @@ use crate::glock::service::{Mode, Name};
 use crate::inode::refs::RefGuard;
 use crate::journal::entries::EntryHash;
 use crate::ops::create::New;
+use crate::ops::data::WriteRequest;
 use crate::ops::lookup::{check_directory, check_target, find};
 use crate::ops::rename::EntryLocation;
 use crate::ops::{self, glimpse};
@@ -288,7 +289,8 @@ impl Fs {
         match change {
             Change::Write { offset, data } => {
                 let flags = WriteFlags { append: offset.is_none(), ..WriteFlags::default() };
-                ops::data::write(volume, ino, offset.unwrap_or(0), data, flags, caller).await?;
+                let request = WriteRequest { ino, flags, caller, is_cached: false };
+                ops::data::write(volume, request, offset.unwrap_or(0), data).await?;
             }
             Change::Create { name, permissions } => {
                 let new = New::Node { kind: FileKind::Regular, rdev: (0, 0) };

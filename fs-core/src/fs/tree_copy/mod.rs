@@ -212,7 +212,7 @@ impl Fs {
     }
 
     async fn unless_unmounting<T>(&self, future: impl Future<Output = T>) -> Option<T> {
-        match select(pin!(self.until_unmounting()), pin!(future)).await {
+        match select(self.until_unmounting(), pin!(future)).await {
             Either::Left(_) => None,
             Either::Right((value, _)) => Some(value),
         }

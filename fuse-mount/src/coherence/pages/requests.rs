@@ -7,7 +7,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use fs_core::fs::ReadData;
-use fs_core::ops::data::ReadKind;
+use fs_core::ops::data::{PageUse, ReadKind};
 use fs_core::types::addr::InodeNo;
 use fs_core::types::attr::{Caller, WriteFlags};
 use fuse::requester::AccessMode;
@@ -87,11 +87,12 @@ impl Coherence {
             let reading = cache.begin_read(requester, node, range.clone()).await?;
             // A read-only open has counted as an access already.
             let intent = requester.intent;
-            let data = if reading.is_writable && intent.access != AccessMode::Read && !intent.keeps_atime {
-                self.fs.access_pages(ino, offset, len).await?
-            } else {
-                self.fs.read_pages(ino, offset, len, reading.is_writable).await?
+            let usage = match reading.is_writable {
+                true if intent.access != AccessMode::Read && !intent.keeps_atime => PageUse::AccessAndChange,
+                true => PageUse::Change,
+                false => PageUse::Read,
             };
+            let data = self.fs.read_pages(ino, offset, len, usage).await?;
             let is_ready = tokio::select! {
                 biased;
                 is_ready = self.prepare_read_reply(requester, &reading, ino, &data) => Some(is_ready?),

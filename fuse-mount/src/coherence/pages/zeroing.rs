@@ -14,6 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use fs_core::fs::Fs;
+use fs_core::ops::data::PageUse;
 use fs_core::types::addr::InodeNo;
 use fuse::{Errno, FuseNodeId, Requester};
 
@@ -214,7 +215,7 @@ impl KernelCache {
         data: &mut [u8],
     ) -> Result<bool, Errno> {
         let Some(zeroable) = self.zeroable_from(FuseNodeId(ino.get()), offset, data) else { return Ok(true) };
-        let stored = fs.read_pages(ino, offset, u32::try_from(data.len()).unwrap_or(u32::MAX), true).await?;
+        let stored = fs.read_pages(ino, offset, u32::try_from(data.len()).unwrap_or(u32::MAX), PageUse::Change).await?;
         let index = usize::try_from(zeroable.saturating_sub(offset)).unwrap_or(usize::MAX);
         let is_complete = keep_stored(data, &stored, index, rustix::param::page_size());
         if !is_complete {

@@ -3,6 +3,7 @@
 use fs_core::error::FsError;
 use fs_core::ops::data::ReadKind;
 use fs_core::types::attr::{Allocation, SetAttr, WriteFlags};
+use fs_core::volume::atime::Atime;
 
 use super::{Action, FILES, IMAGE_OFFSETS, Mount, Object, ROOT, SECTOR_BYTES, pattern};
 
@@ -72,7 +73,9 @@ impl Mount {
                 self.change([block(index)], Action::Write(stamp), self.cache.bypass(ino, write)).await
             }
             Kind::DirectRead => {
-                let read = async { Ok(fs.read_as(ino, offset, SECTOR_BYTES, ReadKind::Direct).await?.to_vec()) };
+                let read = async {
+                    Ok(fs.read_with(ino, offset, SECTOR_BYTES, ReadKind::Direct, Atime::Update).await?.to_vec())
+                };
                 self.observe(block(index), read).await
             }
             Kind::CachedRead => self.load(block(index), ino, offset).await,

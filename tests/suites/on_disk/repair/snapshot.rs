@@ -8,6 +8,7 @@ use fs_core::error::FsError;
 use fs_core::fs::Fs;
 use fs_core::types::addr::InodeNo;
 use fs_core::types::attr::{Attr, FileKind};
+use fs_core::volume::atime::Atime;
 
 use crate::common::{ForkDisk, ROOT, mount, run};
 
@@ -76,7 +77,7 @@ async fn read(fs: &Fs, path: &[Vec<u8>], names: &mut Vec<Vec<u8>>) -> Result<Fil
                 names.push(entry.name.clone());
                 true
             };
-            fs.readdir(ino, 0, &mut add).await?;
+            fs.readdir(ino, 0, Atime::Update, &mut add).await?;
         }
         FileKind::Symlink => fs.readlink(ino).await?.hash(&mut hasher),
         FileKind::Regular => {
