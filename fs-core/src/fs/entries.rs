@@ -3,8 +3,8 @@
 use super::{Fs, OpFuture};
 use crate::error::FsError;
 use crate::ops;
-use crate::ops::create::New;
-use crate::ops::rename::EntryLocation;
+use crate::ops::create::{New, NewInode};
+use crate::ops::rename::{EntryLocation, Rename};
 use crate::types::fast::boxed;
 use crate::types::{Attr, Caller, FileKind, InodeNo, RenameMode};
 use crate::watch::changes::Part;
@@ -23,24 +23,15 @@ impl Fs {
         })
     }
 
-    async fn create(
-        &self,
-        parent: InodeNo,
-        name: &[u8],
-        permissions: u32,
-        caller: Caller,
-        new: New<'_>,
-    ) -> Result<Attr, FsError> {
+    async fn create(&self, parent: InodeNo, name: &[u8], new: NewInode<'_>) -> Result<Attr, FsError> {
         self.throttle().await;
         let _changing = self.begin_change([(parent, Part::Entry(name))]).await?;
-        if matches!(new, New::Node { kind: FileKind::Regular, .. })
-            && let Some(shipped) =
-                self.try_shipping(parent, || self.ship_create(parent, name, permissions, caller)).await
+        if matches!(new.what, New::Node { kind: FileKind::Regular, .. })
+            && let Some(shipped) = self.try_shipping(parent, || self.ship_create(parent, name, new)).await
         {
             return self.checked_reference(shipped).await;
         }
-        let result =
-            self.with_space_retry(|| ops::create::create(&self.volume, parent, name, permissions, caller, new)).await;
+        let result = self.with_space_retry(|| ops::create::create(&self.volume, parent, name, new)).await;
         self.checked_reference(result).await
     }
 
@@ -59,11 +50,12 @@ impl Fs {
         boxed(move || async move {
             self.throttle().await;
             let _changing = self.begin_change([(parent, Part::Entry(name))]).await?;
-            match self.try_shipping(parent, || self.ship_create(parent, name, mode & 0o7777, caller)).await {
+            let new = NewInode::file(mode & 0o7777, caller);
+            match self.try_shipping(parent, || self.ship_create(parent, name, new)).await {
                 None | Some(Err(FsError::Exists)) => {}
                 Some(shipped) => return Ok((self.checked_reference(shipped).await?, true)),
             }
-            let create = || ops::create::create_or_lookup(&self.volume, parent, name, mode & 0o7777, caller);
+            let create = || ops::create::create_or_lookup(&self.volume, parent, name, new);
             let (attr, is_new) = match self.with_space_retry(create).await {
                 Ok(found) => found,
                 failed => return self.checked(failed).await,
@@ -91,14 +83,15 @@ impl Fs {
                 }
                 Some(kind) => kind,
             };
-            self.create(parent, name, mode & 0o7777, caller, New::Node { kind, rdev }).await
+            self.create(parent, name, NewInode { what: New::Node { kind, rdev }, permissions: mode & 0o7777, caller })
+                .await
         })
     }
 
     /// # Errors
     /// As [`ops::create::create`].
     pub fn mkdir<'a>(&'a self, parent: InodeNo, name: &'a [u8], mode: u32, caller: Caller) -> OpFuture<'a, Attr> {
-        boxed(move || async move { self.create(parent, name, mode & 0o7777, caller, New::Directory).await })
+        boxed(move || self.create(parent, name, NewInode { what: New::Directory, permissions: mode & 0o7777, caller }))
     }
 
     /// # Errors
@@ -110,7 +103,7 @@ impl Fs {
         target: &'a [u8],
         caller: Caller,
     ) -> OpFuture<'a, Attr> {
-        boxed(move || async move { self.create(parent, name, 0o777, caller, New::Symlink(target)).await })
+        boxed(move || self.create(parent, name, NewInode { what: New::Symlink(target), permissions: 0o777, caller }))
     }
 
     /// Creates an unlinked regular file (`O_TMPFILE`).
@@ -119,8 +112,8 @@ impl Fs {
     /// As [`ops::create::tmpfile`].
     pub fn tmpfile(&self, parent: InodeNo, mode: u32, caller: Caller) -> OpFuture<'_, Attr> {
         boxed(move || async move {
-            let result =
-                self.with_space_retry(|| ops::create::tmpfile(&self.volume, parent, mode & 0o7777, caller)).await;
+            let new = NewInode::file(mode & 0o7777, caller);
+            let result = self.with_space_retry(|| ops::create::tmpfile(&self.volume, parent, new)).await;
             self.checked_reference(result).await
         })
     }
@@ -167,35 +160,22 @@ impl Fs {
         mode: RenameMode,
         caller: Caller,
     ) -> OpFuture<'a, ()> {
-        boxed(move || async move {
-            let _changing =
-                self.begin_change([(parent, Part::Entry(name)), (new_parent, Part::Entry(new_name))]).await?;
-            let from = EntryLocation { dir: parent, name };
-            let to = EntryLocation { dir: new_parent, name: new_name };
-            if let Some(shipped) = self.try_shipping(parent, || self.ship_rename(from, to, mode, caller)).await {
-                return self.checked(shipped).await;
-            }
-            let result = self.with_space_retry(|| ops::rename::rename(&self.volume, from, to, mode, caller)).await;
-            self.checked(result).await
-        })
+        let (from, to) = (EntryLocation { dir: parent, name }, EntryLocation { dir: new_parent, name: new_name });
+        self.rename_entry(Rename { from, to, mode, whiteout: false, caller })
     }
 
-    /// A rename that leaves a whiteout (`RENAME_WHITEOUT`).
-    ///
-    /// # Errors
-    /// As [`ops::rename::rename_with_whiteout`].
-    pub fn rename_with_whiteout<'a>(
-        &'a self,
-        from: EntryLocation<'a>,
-        to: EntryLocation<'a>,
-        mode: RenameMode,
-        caller: Caller,
-    ) -> OpFuture<'a, ()> {
+    /// As [`Fs::rename`], but it can leave a whiteout (`RENAME_WHITEOUT`).
+    pub fn rename_entry<'a>(&'a self, rename: Rename<'a>) -> OpFuture<'a, ()> {
         boxed(move || async move {
+            let Rename { from, to, .. } = rename;
             let _changing =
                 self.begin_change([(from.dir, Part::Entry(from.name)), (to.dir, Part::Entry(to.name))]).await?;
-            let rename = || ops::rename::rename_with_whiteout(&self.volume, from, to, mode, caller);
-            self.checked(self.with_space_retry(rename).await).await
+            if !rename.whiteout
+                && let Some(shipped) = self.try_shipping(from.dir, || self.ship_rename(rename)).await
+            {
+                return self.checked(shipped).await;
+            }
+            self.checked(self.with_space_retry(|| ops::rename::rename(&self.volume, rename)).await).await
         })
     }
 }

@@ -41,12 +41,24 @@ pub(crate) enum New<'a> {
     Symlink(&'a [u8]),
 }
 
-impl New<'_> {
+/// An inode to be created.
+#[derive(Clone, Copy)]
+pub(crate) struct NewInode<'a> {
+    pub(crate) what: New<'a>,
+    pub(crate) permissions: u32,
+    pub(crate) caller: Caller,
+}
+
+impl NewInode<'_> {
+    pub(crate) const fn file(permissions: u32, caller: Caller) -> Self {
+        Self { what: New::Node { kind: FileKind::Regular, rdev: (0, 0) }, permissions, caller }
+    }
+
     const fn kind(&self) -> FileKind {
-        match self {
-            Self::Node { kind, .. } => *kind,
-            Self::Directory => FileKind::Directory,
-            Self::Symlink(_) => FileKind::Symlink,
+        match self.what {
+            New::Node { kind, .. } => kind,
+            New::Directory => FileKind::Directory,
+            New::Symlink(_) => FileKind::Symlink,
         }
     }
 }
@@ -137,15 +149,8 @@ async fn allocate_and_lock(
 /// # Errors
 /// `Exists`, `NotFound`, `NotDirectory`, `NameTooLong`, `NoSpace`, `QuotaExceeded`, `ReadOnly`, `NotPermitted`,
 /// `TooManyLinks`; read and journal errors.
-pub(crate) async fn create(
-    volume: &Volume,
-    parent: InodeNo,
-    name: &[u8],
-    permissions: u32,
-    caller: Caller,
-    new: New<'_>,
-) -> Result<Attr, FsError> {
-    if let New::Symlink(target) = new {
+pub(crate) async fn create(volume: &Volume, parent: InodeNo, name: &[u8], new: NewInode<'_>) -> Result<Attr, FsError> {
+    if let New::Symlink(target) = new.what {
         if target.is_empty() {
             return Err(FsError::NotFound);
         }
@@ -155,7 +160,7 @@ pub(crate) async fn create(
         }
     }
     let (_guard, dir) = lock_for_new_entry(volume, parent, name).await?;
-    create_in(volume, dir, name, permissions, caller, new).await
+    create_in(volume, dir, name, new).await
 }
 
 /// Creates the regular file `name`, or else looks up the entry that exists. Returns the inode, with one reference, and
@@ -164,8 +169,7 @@ pub(crate) async fn create_or_lookup(
     volume: &Volume,
     parent: InodeNo,
     name: &[u8],
-    permissions: u32,
-    caller: Caller,
+    new: NewInode<'_>,
 ) -> Result<(Attr, bool), FsError> {
     let mut timeout = CHILD_LOCK_TIMEOUT;
     loop {
@@ -173,8 +177,7 @@ pub(crate) async fn create_or_lookup(
         let link = match find(volume, &dir, name).await {
             Err(FsError::NotFound) => {
                 check_not_immutable(&dir)?;
-                let new = New::Node { kind: FileKind::Regular, rdev: (0, 0) };
-                return Ok((create_in(volume, dir, name, permissions, caller, new).await?, true));
+                return Ok((create_in(volume, dir, name, new).await?, true));
             }
             found => found?,
         };
@@ -187,17 +190,9 @@ pub(crate) async fn create_or_lookup(
 }
 
 /// The rest of [`create`], once `dir` is locked and may get the entry.
-async fn create_in(
-    volume: &Volume,
-    mut dir: Dinode,
-    name: &[u8],
-    permissions: u32,
-    caller: Caller,
-    new: New<'_>,
-) -> Result<Attr, FsError> {
+async fn create_in(volume: &Volume, mut dir: Dinode, name: &[u8], new: NewInode<'_>) -> Result<Attr, FsError> {
     let parent = dir.ino;
-    let StagedInode { mut stage, inode, new_guard } =
-        stage_inode(volume, &dir, Some(name), permissions, caller, new).await?;
+    let StagedInode { mut stage, inode, new_guard } = stage_inode(volume, &dir, Some(name), new).await?;
     let ino = inode.ino;
 
     stage.set_owner(parent);
@@ -233,17 +228,17 @@ pub(super) async fn stage_inode<'v>(
     volume: &'v Volume,
     dir: &Dinode,
     name: Option<&[u8]>,
-    permissions: u32,
-    caller: Caller,
-    new: New<'_>,
+    new: NewInode<'_>,
 ) -> Result<StagedInode<'v>, FsError> {
+    let NewInode { what, permissions, caller } = new;
     let (uid, permissions) = owner(volume, dir, new.kind(), permissions, caller);
     let inherited = acls::inherit(volume, dir, new.kind(), permissions, caller.umask).await?;
     let tag = directory::tag_of(volume, dir.ino).await?.inherited();
     let AllocatedInode { mut stage, ino, generation, new_guard } =
         allocate_and_lock(volume, dir.ino, goal(volume, dir, name.unwrap_or_default(), new.kind()), caller).await?;
     volume.glocks.watches.note_reuse(ino);
-    let mut inode = new_dinode(&stage, dir, ino, generation, inherited.permissions, Caller { uid, ..caller }, new);
+    let new = NewInode { what, permissions: inherited.permissions, caller: Caller { uid, ..caller } };
+    let mut inode = new_dinode(&stage, dir, ino, generation, new);
     if name.is_none() {
         inode.nlink = 0;
         stage.mark_new_inode_unlinked();
@@ -252,7 +247,7 @@ pub(super) async fn stage_inode<'v>(
     stage.set_owner(ino);
     let block = stage.create(ino.addr(), BlockKind::DINODE);
     tag.write_to_dinode(block);
-    match new {
+    match what {
         New::Directory => dir::new_directory(block, ino, generation, dir.ino, dir.formal),
         New::Symlink(target) => {
             if let Some(to) = block.get_mut(dinode::HEADER_BYTES..dinode::HEADER_BYTES + target.len()) {
@@ -271,12 +266,7 @@ pub(super) async fn stage_inode<'v>(
 ///
 /// # Errors
 /// As [`create`].
-pub(crate) async fn tmpfile(
-    volume: &Volume,
-    parent: InodeNo,
-    permissions: u32,
-    caller: Caller,
-) -> Result<Attr, FsError> {
+pub(crate) async fn tmpfile(volume: &Volume, parent: InodeNo, new: NewInode<'_>) -> Result<Attr, FsError> {
     volume.check_writable()?;
     let (_guard, dir) = volume.lock_inode(parent, Mode::Exclusive).await?;
     check_directory(&dir)?;
@@ -284,8 +274,7 @@ pub(crate) async fn tmpfile(
         return Err(FsError::NotPermitted("the directory was removed"));
     }
     check_not_immutable(&dir)?;
-    let new = New::Node { kind: FileKind::Regular, rdev: (0, 0) };
-    let StagedInode { stage, inode, new_guard } = stage_inode(volume, &dir, None, permissions, caller, new).await?;
+    let StagedInode { stage, inode, new_guard } = stage_inode(volume, &dir, None, new).await?;
     volume.refs.take(inode.ino);
     stage.commit().await.inspect_err(|_| volume.refs.put(inode.ino, 1))?;
     volume.refs.created_unlinked(inode.ino);
@@ -336,16 +325,8 @@ fn owner(volume: &Volume, dir: &Dinode, kind: FileKind, permissions: u32, caller
     (dir.uid, permissions)
 }
 
-/// Builds the dinode of a new inode that `creator` owns.
-fn new_dinode(
-    stage: &Stage<'_>,
-    dir: &Dinode,
-    ino: InodeNo,
-    generation: u64,
-    permissions: u32,
-    creator: Caller,
-    new: New<'_>,
-) -> Dinode {
+/// Builds the dinode of a new inode that its caller owns.
+fn new_dinode(stage: &Stage<'_>, dir: &Dinode, ino: InodeNo, generation: u64, new: NewInode<'_>) -> Dinode {
     use crate::disk::blocks::Blocks;
     let kind = new.kind();
     // A setgid directory passes on its group, and to subdirectories also the setgid bit.
@@ -359,34 +340,22 @@ fn new_dinode(
             _ => {}
         }
     }
-    let (size, rdev) = match new {
+    let (size, rdev) = match new.what {
         New::Directory => (stage.block_size().stuffed_bytes_max() as u64, (0, 0)),
         New::Symlink(target) => (target.len() as u64, (0, 0)),
         New::Node { kind: FileKind::CharDevice | FileKind::BlockDevice, rdev } => (0, rdev),
         New::Node { .. } => (0, (0, 0)),
     };
-    let now = stage.time();
     Dinode {
-        ino,
-        formal: generation,
-        kind,
-        permissions: (permissions & 0o7777) | if inherits_group && is_directory { 0o2000 } else { 0 },
-        uid: creator.uid,
-        gid: if inherits_group { dir.gid } else { creator.gid },
+        permissions: (new.permissions & 0o7777) | if inherits_group && is_directory { 0o2000 } else { 0 },
+        uid: new.caller.uid,
+        gid: if inherits_group { dir.gid } else { new.caller.gid },
         nlink: if is_directory { 2 } else { 1 },
         size,
-        blocks: 1,
-        atime: now,
-        mtime: now,
-        ctime: now,
         rdev,
-        goal: ino.addr(),
-        generation,
         flags: inherited | if is_directory { flags::JDATA } else { 0 },
-        height: 0,
-        depth: 0,
         entries: if is_directory { 2 } else { 0 },
-        eattr: None,
+        ..Dinode::of_root(ino, generation, kind, stage.time())
     }
 }
 
@@ -401,11 +370,8 @@ pub(crate) async fn link(
     name: &[u8],
     caller: Caller,
 ) -> Result<Attr, FsError> {
-    if ino == parent {
-        return Err(FsError::NotPermitted("directories cannot have hard links"));
-    }
     // Checked before the parent is locked: if `ino` is a directory, it might be an ancestor of the parent.
-    if volume.lock_inode(ino, Mode::Shared).await?.1.kind == FileKind::Directory {
+    if ino == parent || volume.lock_inode(ino, Mode::Shared).await?.1.kind == FileKind::Directory {
         return Err(FsError::NotPermitted("directories cannot have hard links"));
     }
     let (_dir_guard, mut dir) = lock_for_new_entry(volume, parent, name).await?;

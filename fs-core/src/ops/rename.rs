@@ -13,7 +13,7 @@ use crate::glock::service::{Mode, Name};
 use crate::glock::{GlockGuard, served};
 use crate::ops::attrs::{check_changeable, check_not_immutable, check_sticky};
 use crate::ops::child::{Below, lineage};
-use crate::ops::create::{New, StagedInode, stage_inode};
+use crate::ops::create::{New, NewInode, StagedInode, stage_inode};
 use crate::ops::directory_quota;
 use crate::ops::lookup::{check_directory, check_target};
 use crate::ops::unlink::drop_link;
@@ -34,12 +34,21 @@ pub struct EntryLocation<'a> {
     pub name: &'a [u8],
 }
 
+/// The arguments of a rename.
+#[derive(Debug, Clone, Copy)]
+pub struct Rename<'a> {
+    pub from: EntryLocation<'a>,
+    pub to: EntryLocation<'a>,
+    pub mode: RenameMode,
+    /// In the same transaction, `from` becomes a whiteout for overlayfs (a character device 0:0).
+    pub whiteout: bool,
+    pub caller: Caller,
+}
+
 /// The inodes that the rename has locked exclusively, with its working copies of their dinodes.
 struct LockedInodes<'v> {
     volume: &'v Volume,
-    caller: Caller,
-    /// The old and the new entry.
-    entries: [EntryLocation<'v>; 2],
+    rename: Rename<'v>,
     guards: Vec<GlockGuard<'v>>,
     dinodes: BTreeMap<InodeNo, Dinode>,
 }
@@ -51,7 +60,7 @@ impl<'v> LockedInodes<'v> {
             self.volume.note_change(ino);
             let guard = self.volume.glocks.lock_uncommitted(Name::inode(ino), Mode::Exclusive).await?;
             let dinode = self.volume.dinode(ino).await?;
-            for entry in self.entries.into_iter().filter(|entry| entry.dir == ino) {
+            for entry in [self.rename.from, self.rename.to].into_iter().filter(|entry| entry.dir == ino) {
                 self.volume.await_served_entry(&guard, &dinode, entry.name).await?;
             }
             self.guards.push(guard);
@@ -108,56 +117,20 @@ impl<'v> LockedInodes<'v> {
     }
 }
 
-/// Renames `from` to `to` in one transaction.
+/// Renames an entry in one transaction.
 ///
 /// # Errors
-/// `NotFound`, `Exists`, `NotDirectory`, `IsDirectory`, `NotEmpty`, `Invalid` for moving a directory into itself,
-/// `NotPermitted`, `NoSpace`, `QuotaExceeded`, `ReadOnly`; read and journal errors.
-pub(crate) async fn rename(
-    volume: &Volume,
-    from: EntryLocation<'_>,
-    to: EntryLocation<'_>,
-    mode: RenameMode,
-    caller: Caller,
-) -> Result<(), FsError> {
-    rename_as(volume, from, to, RenameOptions { mode, whiteout: false }, caller).await
-}
-
-/// As [`rename`]. In the same transaction, `from` becomes a whiteout for overlayfs (a character device 0:0).
-///
-/// # Errors
-/// As [`rename`]; `Invalid` for an exchange.
-pub(crate) async fn rename_with_whiteout(
-    volume: &Volume,
-    from: EntryLocation<'_>,
-    to: EntryLocation<'_>,
-    mode: RenameMode,
-    caller: Caller,
-) -> Result<(), FsError> {
-    if mode == RenameMode::Exchange {
+/// `NotFound`, `Exists`, `NotDirectory`, `IsDirectory`, `NotEmpty`, `Invalid` for moving a directory into itself and
+/// for an exchange with a whiteout, `NotPermitted`, `NoSpace`, `QuotaExceeded`, `ReadOnly`; read and journal errors.
+pub(crate) async fn rename(volume: &Volume, rename: Rename<'_>) -> Result<(), FsError> {
+    if rename.whiteout && rename.mode == RenameMode::Exchange {
         return Err(FsError::Invalid("an exchange cannot leave a whiteout"));
     }
-    rename_as(volume, from, to, RenameOptions { mode, whiteout: true }, caller).await
-}
-
-#[derive(Clone, Copy)]
-struct RenameOptions {
-    mode: RenameMode,
-    whiteout: bool,
-}
-
-async fn rename_as(
-    volume: &Volume,
-    from: EntryLocation<'_>,
-    to: EntryLocation<'_>,
-    how: RenameOptions,
-    caller: Caller,
-) -> Result<(), FsError> {
     volume.check_writable()?;
     let mut below = Below::default();
     let mut needs_rename_glock = false;
     loop {
-        match attempt(volume, from, to, how, caller, (&below, needs_rename_glock)).await? {
+        match attempt(volume, rename, &below, needs_rename_glock).await? {
             RenameOutcome::Done => return Ok(()),
             RenameOutcome::Unchecked(location) => below.check(volume, location.dir, location.name).await?,
             RenameOutcome::NeedsRenameGlock => needs_rename_glock = true,
@@ -178,12 +151,11 @@ enum RenameOutcome<'a> {
 /// other operation waits without a limit for a second, unrelated directory.
 async fn attempt<'a>(
     volume: &Volume,
-    from: EntryLocation<'a>,
-    to: EntryLocation<'a>,
-    RenameOptions { mode, whiteout }: RenameOptions,
-    caller: Caller,
-    (below, needs_rename_glock): (&Below, bool),
+    rename: Rename<'a>,
+    below: &Below,
+    needs_rename_glock: bool,
 ) -> Result<RenameOutcome<'a>, FsError> {
+    let Rename { from, to, mode, .. } = rename;
     let _rename =
         if needs_rename_glock { Some(volume.glocks.lock(Name::RENAME, Mode::Exclusive).await?) } else { None };
     let changes_parent = from.dir != to.dir;
@@ -196,7 +168,7 @@ async fn attempt<'a>(
         return Err(FsError::CrossesQuota);
     }
 
-    let mut locked = LockedInodes { volume, caller, entries: [from, to], guards: Vec::new(), dinodes: BTreeMap::new() };
+    let mut locked = LockedInodes { volume, rename, guards: Vec::new(), dinodes: BTreeMap::new() };
     let lacks_ancestry = changes_parent && !needs_rename_glock;
     if !lacks_ancestry {
         for dir in parents_in_order(from.dir, to.dir, &above_from, &above_to) {
@@ -276,8 +248,8 @@ async fn attempt<'a>(
         Some(_) => check_changeable(locked.get(to.dir)?)?,
     }
     match (mode, target) {
-        (RenameMode::Exchange, Some(target)) => exchange(locked, from, source, to, target).await?,
-        (_, target) => replace(locked, from, source, to, target, whiteout).await?,
+        (RenameMode::Exchange, Some(target)) => exchange(locked, source, target).await?,
+        (_, target) => replace(locked, source, target).await?,
     }
     // After a peer's rename, this node's kernel may keep a dentry of the old name.
     if !served::is_serving() {
@@ -344,14 +316,8 @@ async fn update_moved(
     Ok(())
 }
 
-async fn replace(
-    mut locked: LockedInodes<'_>,
-    from: EntryLocation<'_>,
-    source: Link,
-    to: EntryLocation<'_>,
-    target: Option<Link>,
-    whiteout: bool,
-) -> Result<(), FsError> {
+async fn replace(mut locked: LockedInodes<'_>, source: Link, target: Option<Link>) -> Result<(), FsError> {
+    let Rename { from, to, whiteout, caller, .. } = locked.rename;
     if let Some(target) = &target
         && target.kind == FileKind::Directory
         && !dir::is_empty(locked.get(target.ino)?)?
@@ -359,12 +325,10 @@ async fn replace(
         return Err(FsError::NotEmpty);
     }
     let volume = locked.volume;
-    let caller = locked.caller;
     let dir = locked.get(from.dir)?;
     let (mut stage, whiteout_guard) = if whiteout {
-        let new = New::Node { kind: FileKind::CharDevice, rdev: (0, 0) };
-        let StagedInode { mut stage, inode, new_guard } =
-            stage_inode(volume, dir, Some(from.name), 0, caller, new).await?;
+        let new = NewInode { what: New::Node { kind: FileKind::CharDevice, rdev: (0, 0) }, permissions: 0, caller };
+        let StagedInode { mut stage, inode, new_guard } = stage_inode(volume, dir, Some(from.name), new).await?;
         stage.set_owner(from.dir);
         dir::replace(&mut stage, dir, from.name, Link { ino: inode.ino, formal: inode.formal, kind: inode.kind })
             .await?;
@@ -405,17 +369,12 @@ async fn replace(
     if let Some(link) = orphan {
         volume.note_unlinked(link);
     }
-    sync_if_synchronous(&mut locked, from, to).await
+    sync_if_synchronous(&mut locked).await
 }
 
-async fn exchange(
-    mut locked: LockedInodes<'_>,
-    from: EntryLocation<'_>,
-    source: Link,
-    to: EntryLocation<'_>,
-    target: Link,
-) -> Result<(), FsError> {
-    let mut stage = Stage::new(locked.volume, from.dir).on_behalf_of(locked.caller);
+async fn exchange(mut locked: LockedInodes<'_>, source: Link, target: Link) -> Result<(), FsError> {
+    let Rename { from, to, caller, .. } = locked.rename;
+    let mut stage = Stage::new(locked.volume, from.dir).on_behalf_of(caller);
     dir::replace(&mut stage, locked.get(from.dir)?, from.name, target).await?;
     stage.set_owner(to.dir);
     dir::replace(&mut stage, locked.get(to.dir)?, to.name, source).await?;
@@ -426,16 +385,12 @@ async fn exchange(
     touch(locked.get(to.dir)?, now);
     stage_dinodes(&mut locked, &mut stage, &[from.dir, to.dir, source.ino, target.ino]).await?;
     stage.commit().await?;
-    sync_if_synchronous(&mut locked, from, to).await
+    sync_if_synchronous(&mut locked).await
 }
 
 /// Makes the rename durable if one of the directories is synchronous.
-async fn sync_if_synchronous(
-    locked: &mut LockedInodes<'_>,
-    from: EntryLocation<'_>,
-    to: EntryLocation<'_>,
-) -> Result<(), FsError> {
-    let volume = locked.volume;
-    volume.sync_if_synchronous(locked.get(from.dir)?).await?;
-    volume.sync_if_synchronous(locked.get(to.dir)?).await
+async fn sync_if_synchronous(locked: &mut LockedInodes<'_>) -> Result<(), FsError> {
+    let LockedInodes { volume, rename, .. } = *locked;
+    volume.sync_if_synchronous(locked.get(rename.from.dir)?).await?;
+    volume.sync_if_synchronous(locked.get(rename.to.dir)?).await
 }

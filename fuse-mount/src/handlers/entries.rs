@@ -2,7 +2,7 @@
 
 use fs_core::error::FsError;
 use fs_core::fs::OpFuture;
-use fs_core::ops::rename::EntryLocation;
+use fs_core::ops::rename::{EntryLocation, Rename};
 use fs_core::types::attr::{Attr, Caller, FileKind, OpenFlags, RenameMode};
 use fuse::{Entry, Errno, FuseNodeId, LookupResult, NO_NAME, Opened, Requester};
 
@@ -223,14 +223,8 @@ impl Handlers {
         let from = self.inode(source.0)?;
         let to = self.inode(target.0)?;
         let change = self.coherence.begin_change(requester, [source, target]);
-        let renamed = if whiteout {
-            let from = EntryLocation { dir: from, name: source.1 };
-            let to = EntryLocation { dir: to, name: target.1 };
-            self.fs.rename_with_whiteout(from, to, mode, caller).await
-        } else {
-            self.fs.rename(from, source.1, to, target.1, mode, caller).await
-        };
-        renamed.map_err(to_errno)?;
+        let (from, to) = (EntryLocation { dir: from, name: source.1 }, EntryLocation { dir: to, name: target.1 });
+        self.fs.rename_entry(Rename { from, to, mode, whiteout, caller }).await.map_err(to_errno)?;
         change.renamed(mode == RenameMode::Exchange);
         Ok(())
     }

@@ -7,9 +7,10 @@ use crate::error::FsError;
 use crate::fs::Fs;
 use crate::glock::interrupt::set_uninterruptible;
 use crate::glock::service::{Mode, Name};
+use crate::ops::create::NewInode;
 use crate::ops::glimpse;
 use crate::ops::handle::{self, Orphan};
-use crate::ops::rename::EntryLocation;
+use crate::ops::rename::Rename;
 use crate::types::{Attr, Caller, InodeNo, RenameMode, WriteFlags};
 
 impl Fs {
@@ -43,8 +44,7 @@ impl Fs {
         &self,
         dir: InodeNo,
         name: &[u8],
-        permissions: u32,
-        caller: Caller,
+        NewInode { permissions, caller, .. }: NewInode<'_>,
     ) -> Result<Option<Attr>, FsError> {
         if !is_ordinary(name) {
             return Ok(None);
@@ -98,13 +98,8 @@ impl Fs {
         Ok(self.ship(dir, Change::Unlink { name }, caller).await?.map(drop))
     }
 
-    pub(in crate::fs) async fn ship_rename(
-        &self,
-        from: EntryLocation<'_>,
-        to: EntryLocation<'_>,
-        mode: RenameMode,
-        caller: Caller,
-    ) -> Result<Option<()>, FsError> {
+    pub(in crate::fs) async fn ship_rename(&self, rename: Rename<'_>) -> Result<Option<()>, FsError> {
+        let Rename { from, to, mode, caller, .. } = rename;
         if mode == RenameMode::Exchange || !is_ordinary(from.name) || !is_ordinary(to.name) {
             return not_shipped(to.dir, &"rename", "an exchange, or a special name");
         }

@@ -20,10 +20,10 @@ use crate::glock::served::{self, ServedChange};
 use crate::glock::service::{Mode, Name};
 use crate::inode::refs::RefGuard;
 use crate::journal::entries::EntryHash;
-use crate::ops::create::New;
+use crate::ops::create::NewInode;
 use crate::ops::data::WriteRequest;
 use crate::ops::lookup::{check_directory, check_target, find};
-use crate::ops::rename::EntryLocation;
+use crate::ops::rename::{EntryLocation, Rename};
 use crate::ops::{self, glimpse};
 use crate::prefetch::scan;
 use crate::types::{Attr, Caller, DirEntry, FileKind, InodeNo, RenameMode, WriteFlags};
@@ -293,15 +293,14 @@ impl Fs {
                 ops::data::write(volume, request, offset.unwrap_or(0), data).await?;
             }
             Change::Create { name, permissions } => {
-                let new = New::Node { kind: FileKind::Regular, rdev: (0, 0) };
-                let attr = ops::create::create(volume, ino, name, permissions, caller, new).await?;
+                let attr = ops::create::create(volume, ino, name, NewInode::file(permissions, caller)).await?;
                 return Ok(Some((attr, volume.refs.adopt(attr.ino))));
             }
             Change::Unlink { name } => ops::unlink::unlink(volume, ino, name).await?,
             Change::Rename { from, name, new_name, replaces, .. } => {
                 let (from, to) = (EntryLocation { dir: from, name }, EntryLocation { dir: ino, name: new_name });
                 let mode = if replaces { RenameMode::Replace } else { RenameMode::NoReplace };
-                ops::rename::rename(volume, from, to, mode, caller).await?;
+                ops::rename::rename(volume, Rename { from, to, mode, whiteout: false, caller }).await?;
             }
         }
         Ok(None)
