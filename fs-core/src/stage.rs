@@ -16,6 +16,7 @@ use crate::cache::CacheView;
 use crate::disk::blocks::{BlockImage, Blocks, Edit};
 use crate::error::{CorruptKind, FsError};
 use crate::format::block_size::BlockSize;
+use crate::format::dinode::Dinode;
 use crate::format::log::StatfsDelta;
 use crate::format::meta::{self, BlockKind};
 use crate::format::receipt::{Outcome, Receipt};
@@ -422,6 +423,12 @@ impl<'v> Stage<'v> {
         Ok(())
     }
 
+    /// Stages the header of a changed dinode.
+    pub(crate) async fn write_dinode(&mut self, dinode: &Dinode) -> Result<(), FsError> {
+        dinode.write_to(self.edit(dinode.ino.addr(), BlockKind::DINODE).await?);
+        Ok(())
+    }
+
     /// Stages a new block of journaled file data.
     pub(crate) fn create_jdata(&mut self, addr: BlockAddr, image: BlockImage) {
         self.put(addr, image, LogClass::Jdata);
@@ -526,7 +533,7 @@ impl<'v> Stage<'v> {
         }
         // The journal has taken over the uses of the groups, so `drop` must not end them.
         self.reservations.clear();
-        self.bits.clear();
+        self.bits = Runs::default();
         Ok(number)
     }
 }

@@ -51,12 +51,6 @@ impl Runs {
     pub(crate) fn headers_len(&self) -> usize {
         self.headers.len()
     }
-
-    /// Removes all runs.
-    pub(crate) fn clear(&mut self) {
-        self.list.clear();
-        self.headers.clear();
-    }
 }
 
 #[cfg(test)]

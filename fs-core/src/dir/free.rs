@@ -14,7 +14,7 @@ use crate::format::dinode::Dinode;
 use crate::format::dirent::Leaf;
 use crate::format::indirect::pointer;
 use crate::format::meta::BlockKind;
-use crate::types::BlockAddr;
+use crate::inode::map::free_block;
 
 /// The result of one call of [`free_leaves`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -120,12 +120,12 @@ async fn free_chain(
     while *budget > 1
         && let Some(loaded) = chain.next(edit).await?
     {
-        free(edit, dir, loaded.addr).await?;
+        free_block(edit, dir, loaded.addr).await?;
         *budget -= 1;
         next = loaded.leaf.next;
     }
     if *budget > 0 && next.is_none() {
-        free(edit, dir, head.addr).await?;
+        free_block(edit, dir, head.addr).await?;
         *budget -= 1;
         return Ok(true);
     }
@@ -136,10 +136,4 @@ async fn free_chain(
         Leaf { next, ..head.leaf }.write_to(block, dir.ino, now);
     }
     Ok(false)
-}
-
-async fn free(edit: &mut impl Edit, dir: &mut Dinode, addr: BlockAddr) -> Result<(), FsError> {
-    let corruption = CorruptKind::DinodeBlocks { blocks: dir.blocks }.at(dir.ino.addr());
-    dir.blocks = dir.blocks.checked_sub(1).filter(|left| *left > 0).ok_or(corruption)?;
-    edit.free_meta(addr).await
 }

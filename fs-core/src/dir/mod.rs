@@ -28,15 +28,11 @@ mod table;
 mod tests;
 pub(crate) mod verify;
 
-pub(crate) use change::insert;
-pub(crate) use change::{remove, replace};
+pub(crate) use change::{insert, remove, replace};
 pub(crate) use cookie::CookieKey;
-pub(crate) use free::Progress;
-pub(crate) use free::free_leaves;
+pub(crate) use free::{Progress, free_leaves};
 pub use lookup::lookup;
-pub(crate) use readdir::leaves_after;
-pub(crate) use readdir::read;
-pub(crate) use readdir::read_after;
+pub(crate) use readdir::{leaves_after, read, read_after};
 
 use crate::error::{CorruptKind, FsError};
 use crate::format::dinode::{self, Dinode};
@@ -50,7 +46,7 @@ pub const DOT: &[u8] = b".";
 pub const DOT_DOT: &[u8] = b"..";
 
 /// The target of a directory entry.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Link {
     /// The inode.
     pub ino: InodeNo,

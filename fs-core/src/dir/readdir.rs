@@ -1,18 +1,16 @@
 //! Implements readdir. Entries are returned in the order of their cookies, which never changes.
 
-use std::cmp::Ordering;
 use std::collections::BinaryHeap;
 
 use super::cookie::{COOKIE_DOT, COOKIE_DOT_DOT, CookieKey, HASH_SHIFT};
 use super::leaf::LeafChain;
 use super::lookup::lookup;
 use super::table::{self, SlotReader};
-use super::{DOT, DOT_DOT, Link, area};
+use super::{DOT, DOT_DOT, Link, verify};
 use crate::disk::blocks::Blocks;
 use crate::error::{CorruptKind, FsError};
-use crate::format::dinode::{self, Dinode};
+use crate::format::dinode::Dinode;
 use crate::format::dirent::{self, DirentTarget};
-use crate::format::meta::BlockKind;
 use crate::types::{BlockAddr, DirEntry};
 
 /// Returns up to `count_max` entries of `dir` after the cookie `after` (0: from the start), in the order of their
@@ -101,13 +99,7 @@ async fn collect(
     let least = (after + 1) & !1;
     let mut smallest = LowestCookies { heap: BinaryHeap::new(), least, count_max: wanted.saturating_add(1), key };
     if !dir.is_hashed() {
-        let addr = dir.ino.addr();
-        let image = blocks.meta(addr, BlockKind::DINODE).await?;
-        for entry in dirent::entries(addr, area::part(&image, dinode::HEADER_BYTES)) {
-            if let Some(target) = entry?.target {
-                smallest.offer(&target);
-            }
-        }
+        verify::stuffed(blocks, dir.ino.addr(), &mut |target| smallest.offer(&target)).await?;
         return Ok(smallest.heap);
     }
     // Later leaves have only higher cookies, so the search ends with the leaf that fills the heap.
@@ -134,39 +126,13 @@ async fn collect(
     Ok(smallest.heap)
 }
 
-/// An entry that may be among the next ones.
-#[derive(Debug)]
+/// An entry that may be among the next ones. The fields are in the order of their priority for sorting.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct ReaddirCandidate {
     base: u64,
     name: Vec<u8>,
     link: Link,
 }
-
-impl ReaddirCandidate {
-    fn sort_key(&self) -> (u64, &[u8]) {
-        (self.base, &self.name)
-    }
-}
-
-impl Ord for ReaddirCandidate {
-    fn cmp(&self, other: &Self) -> Ordering {
-        self.sort_key().cmp(&other.sort_key())
-    }
-}
-
-impl PartialOrd for ReaddirCandidate {
-    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
-        Some(self.cmp(other))
-    }
-}
-
-impl PartialEq for ReaddirCandidate {
-    fn eq(&self, other: &Self) -> bool {
-        self.sort_key() == other.sort_key()
-    }
-}
-
-impl Eq for ReaddirCandidate {}
 
 /// Keeps only the offered entries with the lowest cookies, because a chain of leaves may not fit in memory.
 struct LowestCookies<'a> {
@@ -183,7 +149,7 @@ impl LowestCookies<'_> {
             return;
         }
         if self.heap.len() == self.count_max {
-            if self.heap.peek().is_some_and(|greatest| greatest.sort_key() <= (base, target.name)) {
+            if self.heap.peek().is_some_and(|greatest| (greatest.base, &greatest.name[..]) <= (base, target.name)) {
                 return;
             }
             self.heap.pop();

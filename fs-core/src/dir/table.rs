@@ -9,7 +9,7 @@ use crate::format::block_size::BlockSize;
 use crate::format::dinode::{self, Dinode};
 use crate::format::indirect::{FIRST_IN_DINODE, FIRST_IN_INDIRECT, pointer, set_pointer};
 use crate::format::meta::{self, BlockKind};
-use crate::inode::map::more_blocks;
+use crate::inode::map::{capacity_blocks, digit, more_blocks};
 use crate::types::BlockAddr;
 
 /// A directory of this many blocks allocates further ones contiguously, apart from its files.
@@ -104,14 +104,9 @@ impl SlotReader {
 
 /// Digits of a table block's number in the pointer tree, from the root on.
 fn path(dir: &Dinode, size: BlockSize, number: u32) -> impl Iterator<Item = usize> + use<> {
-    let height = u32::from(dir.height);
-    let base = pointers(size.indirect_pointers());
-    (0..height).rev().map(move |level| {
-        let digit = u64::from(number) / u64::from(base).saturating_pow(level);
-        // The root's digit is not reduced: an index beyond the dinode reads as a hole.
-        let digit = if level + 1 == height { digit } else { digit % u64::from(base) };
-        usize::try_from(digit).unwrap_or(usize::MAX)
-    })
+    let height = dir.height;
+    // The root's digit is not reduced: an index beyond the dinode reads as a hole.
+    (0..height).rev().map(move |level| digit(size, height, level, number.into()))
 }
 
 /// The address of block `number` of the table; `None` for a hole.
@@ -212,7 +207,7 @@ pub(super) async fn double(edit: &mut impl Edit, dir: &mut Dinode) -> Result<(),
     dir.size = 8 << depth;
     let layout = HashTableLayout::of(dir, size);
     let blocks = slots(dir).div_ceil(layout.per_block);
-    while capacity_blocks(dir.height, size) < u64::from(blocks) {
+    while capacity_blocks(size, dir.height) < u64::from(blocks) {
         add_level(edit, dir).await?;
     }
     let mut twice = old.iter().flat_map(|leaf| [*leaf, *leaf]);
@@ -224,12 +219,6 @@ pub(super) async fn double(edit: &mut impl Edit, dir: &mut Dinode) -> Result<(),
         }
     }
     Ok(())
-}
-
-/// Blocks that a tree of `height`, at least 1, can hold.
-fn capacity_blocks(height: u16, size: BlockSize) -> u64 {
-    let below = u64::from(pointers(size.indirect_pointers())).saturating_pow(u32::from(height.saturating_sub(1)));
-    below.saturating_mul(u64::from(pointers(size.dinode_pointers())))
 }
 
 /// Adds a level to the tree: a new indirect block takes the dinode's pointers.

@@ -45,7 +45,8 @@ pub(crate) async fn leaf(
     (leaves, u32::try_from(u64::from(end) << 32 >> dir.depth).ok())
 }
 
-async fn stuffed(blocks: &impl Blocks, addr: BlockAddr, visit: TargetVisitor<'_>) -> Result<(), FsError> {
+/// Validates and visits each entry of the stuffed directory at `addr`.
+pub(super) async fn stuffed(blocks: &impl Blocks, addr: BlockAddr, visit: TargetVisitor<'_>) -> Result<(), FsError> {
     let image = blocks.meta(addr, BlockKind::DINODE).await?;
     for entry in dirent::entries(addr, area::part(&image, dinode::HEADER_BYTES)) {
         if let Some(target) = entry?.target {

@@ -32,11 +32,5 @@ pub mod superblock;
 pub mod system_files;
 pub mod xattr;
 
-/// Big-endian integers of the format.
-pub(crate) type U16 = zerocopy::byteorder::U16<zerocopy::byteorder::BigEndian>;
-/// Big-endian integers of the format.
-pub type U32 = zerocopy::byteorder::U32<zerocopy::byteorder::BigEndian>;
-/// Big-endian integers of the format.
-pub type U64 = zerocopy::byteorder::U64<zerocopy::byteorder::BigEndian>;
-/// Big-endian integers of the format.
-pub(crate) type I64 = zerocopy::byteorder::I64<zerocopy::byteorder::BigEndian>;
+pub(crate) use zerocopy::big_endian::{I64, U16};
+pub use zerocopy::big_endian::{U32, U64};

@@ -128,6 +128,23 @@ impl Glocks {
         self.service.is_lease_valid()
     }
 
+    /// Whether a try-lock gets the glock of journal `jid`, which is then unlocked again.
+    pub(crate) async fn is_journal_free(&self, jid: u32) -> Result<bool, FsError> {
+        let lock = self.lock_at_once(Name::journal(jid), Mode::Exclusive).await?;
+        Ok(lock.map(|lock| lock.demote(Mode::Unlocked)).is_some())
+    }
+
+    /// Whether no peer holds one of the `count` journals, of which `own` is this node's. The membership does not tell,
+    /// because it includes the nodes that wait for the mount glock.
+    pub(crate) async fn is_only_mount(&self, own: u32, count: u32) -> Result<bool, FsError> {
+        for jid in (0..count).filter(|jid| *jid != own) {
+            if !self.is_journal_free(jid).await? {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
     /// Becomes the exclusive local holder, whatever the node's grant is, and sends no lock request. A demotion excludes
     /// local operations this way.
     ///

@@ -5,10 +5,8 @@ use std::time::Duration;
 use futures_util::future::join_all;
 
 use crate::dir;
-use crate::disk::blocks::Edit;
 use crate::error::{CorruptKind, FsError};
 use crate::format::dinode::{Dinode, flags};
-use crate::format::meta::BlockKind;
 use crate::format::rgrp::BlockState;
 use crate::glock::interrupt::{InterruptibleSteps, unless_interrupted, with_lock_timeout, yield_now};
 use crate::glock::service::{Mode, Name};
@@ -311,7 +309,7 @@ async fn free(volume: &Volume, ino: InodeNo) -> Result<(), FsError> {
             steps.done();
             return Ok(());
         }
-        dinode.write_to(stage.edit(ino.addr(), BlockKind::DINODE).await?);
+        stage.write_dinode(&dinode).await?;
         stage.commit().await?;
         steps.done();
         yield_now().await;
@@ -340,7 +338,7 @@ async fn free_directory(volume: &Volume, ino: InodeNo, steps: &InterruptibleStep
                 false
             }
         };
-        dinode.write_to(stage.edit(ino.addr(), BlockKind::DINODE).await?);
+        stage.write_dinode(&dinode).await?;
         stage.commit().await?;
         steps.done();
         if done {

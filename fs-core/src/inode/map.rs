@@ -27,6 +27,20 @@ pub(crate) fn more_blocks(dinode: &mut Dinode, count: u64) -> Result<(), FsError
     Ok(())
 }
 
+/// Subtracts one from the block count of an inode.
+pub(super) fn fewer_blocks(dinode: &mut Dinode) -> Result<(), FsError> {
+    let underflow = CorruptKind::DinodeBlocks { blocks: dinode.blocks }.at(dinode.ino.addr());
+    // The dinode itself is counted as well, so one has to remain.
+    dinode.blocks = dinode.blocks.checked_sub(1).filter(|left| *left > 0).ok_or(underflow)?;
+    Ok(())
+}
+
+/// Frees a metadata block of an inode.
+pub(crate) async fn free_block(edit: &mut impl Edit, dinode: &mut Dinode, addr: BlockAddr) -> Result<(), FsError> {
+    fewer_blocks(dinode)?;
+    edit.free_meta(addr).await
+}
+
 /// Moves content out of the dinode into a block of its own, so that the inode has a pointer tree.
 ///
 /// # Errors

@@ -4,7 +4,7 @@
 //! between them the size is correct, and the flag makes the next operation that changes the file finish the truncation.
 
 use crate::disk::blocks::{Blocks, Edit};
-use crate::error::{CorruptKind, FsError, unless_unreadable};
+use crate::error::{FsError, unless_unreadable};
 use crate::format::dinode::{Dinode, flags};
 use crate::format::indirect;
 use crate::format::meta::BlockKind;
@@ -136,7 +136,7 @@ pub(super) async fn free_content(stage: &mut Stage<'_>, dinode: &mut Dinode, add
     } else {
         stage.free_data(addr).await?;
     }
-    fewer_blocks(dinode)
+    map::fewer_blocks(dinode)
 }
 
 /// Frees the empty array at `gone`, and the arrays above it that have no other pointer. `path` leads to it from the
@@ -149,7 +149,7 @@ pub(super) async fn remove_array(
 ) -> Result<(), FsError> {
     while let Some(parent) = path.pop() {
         stage.free_meta(gone).await?;
-        fewer_blocks(dinode)?;
+        map::fewer_blocks(dinode)?;
         let others = (0..parent.array.len()).any(|index| index != parent.index && parent.array.get(index).is_some());
         if others || path.is_empty() {
             let block = stage.edit(parent.array.addr, parent.array.kind()).await?;
@@ -167,15 +167,6 @@ async fn clear_from(stage: &mut Stage<'_>, array: &PointerArray, index: usize) -
     for at in index..=last {
         indirect::set_pointer(block, array.first, at, None);
     }
-    Ok(())
-}
-
-fn fewer_blocks(dinode: &mut Dinode) -> Result<(), FsError> {
-    // The dinode itself is counted as well, so one has to remain.
-    if dinode.blocks <= 1 {
-        return Err(CorruptKind::DinodeBlocks { blocks: dinode.blocks }.at(dinode.ino.addr()));
-    }
-    dinode.blocks -= 1;
     Ok(())
 }
 
@@ -253,7 +244,7 @@ async fn finish_step(volume: &Volume, ino: InodeNo) -> Result<bool, FsError> {
             dinode.goal = ino.addr();
         }
     }
-    dinode.write_to(stage.edit(ino.addr(), BlockKind::DINODE).await?);
+    stage.write_dinode(&dinode).await?;
     stage.commit().await?;
     Ok(done)
 }

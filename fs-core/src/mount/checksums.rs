@@ -7,7 +7,6 @@ use block::device::BlockDevice;
 use crate::check::checksums;
 use crate::error::FsError;
 use crate::glock::Glocks;
-use crate::glock::service::{Mode, Name};
 use crate::types::env::Env;
 use crate::types::options::MountOptions;
 
@@ -22,7 +21,7 @@ pub(super) async fn restore(
     let limit = options.checksum_restore_limit;
     if !options.read_only
         && !limit.is_zero()
-        && !is_mounted_by_peer(glocks, own, count).await?
+        && glocks.is_only_mount(own, count).await?
         && let Some(stale) = checksums::find_stale(Arc::clone(device), Arc::clone(env), limit).await
     {
         checksums::restore(&**device, &stale).await?;
@@ -33,16 +32,5 @@ pub(super) async fn restore(
         "block checksums are not verified since a run of fsck.gfs2; unmount the volume on all nodes and run \
          fsck.lunfs -y"
     );
-    Ok(false)
-}
-
-/// The membership does not tell, because it includes the nodes that wait for the mount glock.
-async fn is_mounted_by_peer(glocks: &Glocks, own: u32, count: u32) -> Result<bool, FsError> {
-    for jid in (0..count).filter(|jid| *jid != own) {
-        match glocks.lock_at_once(Name::journal(jid), Mode::Exclusive).await? {
-            Some(lock) => lock.demote(Mode::Unlocked),
-            None => return Ok(true),
-        }
-    }
     Ok(false)
 }

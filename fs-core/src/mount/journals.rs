@@ -278,11 +278,7 @@ async fn is_unused(
     journal: &JournalMap,
     head: &Head,
 ) -> Result<bool, FsError> {
-    let Some(lock) = glocks.lock_at_once(Name::journal(journal.jid()), Mode::Exclusive).await? else {
-        return Ok(false);
-    };
-    lock.demote(Mode::Unlocked);
-    Ok(head::find(device, journal).await? == *head)
+    Ok(glocks.is_journal_free(journal.jid()).await? && head::find(device, journal).await? == *head)
 }
 
 /// Reads the heads of the journals without replaying them, for `norecovery`. An unreadable journal does not fail the

@@ -3,7 +3,6 @@
 
 use super::system::SystemInodes;
 use crate::error::FsError;
-use crate::glock::service::{Mode, Name};
 use crate::mount::jindex;
 use crate::ops::directory_quota::maintenance;
 use crate::quota::{certificate, directory, leftover};
@@ -39,7 +38,7 @@ async fn decide_recount(volume: &Volume, follows_kernel: bool) -> Result<bool, F
     // them, so beside a peer they are no reason to warn.
     let is_due = follows_kernel || !is_certified;
     // A peer would go on with the accounts that it has loaded.
-    let recounts = is_due && is_only_mount(volume).await?;
+    let recounts = is_due && volume.glocks.is_only_mount(volume.journal.jid(), jindex::count(volume).await?).await?;
     if recounts && !device.geometry().read_only {
         certificate::request_recount(device).await?;
     } else if !is_certified {
@@ -60,15 +59,4 @@ async fn change_files(volume: &Volume, files: &SystemInodes, is_alone: bool) -> 
         changes.extend(all.into_iter().map(|(_, ino)| ino).filter(|ino| *ino != files.quota_change));
     }
     Ok(changes)
-}
-
-/// Whether no peer holds a journal. Peers that are mounting concurrently still wait for the mount glock.
-async fn is_only_mount(volume: &Volume) -> Result<bool, FsError> {
-    for jid in (0..jindex::count(volume).await?).filter(|jid| *jid != volume.journal.jid()) {
-        match volume.glocks.lock_at_once(Name::journal(jid), Mode::Exclusive).await? {
-            Some(journal) => journal.demote(Mode::Unlocked),
-            None => return Ok(false),
-        }
-    }
-    Ok(true)
 }

@@ -2,10 +2,9 @@
 
 use std::ops::Range;
 
-use crate::disk::blocks::{Blocks, Edit};
+use crate::disk::blocks::Blocks;
 use crate::error::FsError;
 use crate::format::dinode::{Dinode, flags};
-use crate::format::meta::BlockKind;
 use crate::glock::GlockGuard;
 use crate::glock::interrupt::{InterruptibleSteps, yield_now};
 use crate::glock::service::Mode;
@@ -181,7 +180,7 @@ async fn step(
                 }
                 touch(&mut dinode, stage.time());
                 drop_privileges(&mut stage, &mut dinode, caller, false).await?;
-                dinode.write_to(stage.edit(ino.addr(), BlockKind::DINODE).await?);
+                stage.write_dinode(&dinode).await?;
                 stage.commit().await.map(|_| next)
             }
             Err(error) => {

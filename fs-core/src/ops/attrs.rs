@@ -2,10 +2,8 @@
 
 use std::sync::atomic::Ordering;
 
-use crate::disk::blocks::Edit;
 use crate::error::FsError;
 use crate::format::dinode::{Dinode, flags};
-use crate::format::meta::BlockKind;
 use crate::format::xattr::Namespace;
 use crate::glock::service::Mode;
 use crate::glock::{GlockGuard, served};
@@ -213,7 +211,7 @@ pub(crate) async fn setattr(volume: &Volume, ino: InodeNo, change: &SetAttr, cal
     dinode.atime = change.atime.map_or(dinode.atime, |new| time(new, now));
     dinode.mtime = change.mtime.map_or(dinode.mtime, |new| time(new, now));
     dinode.ctime = now;
-    dinode.write_to(stage.edit(ino.addr(), BlockKind::DINODE).await?);
+    stage.write_dinode(&dinode).await?;
     stage.commit().await?;
     if dinode.flags & flags::TRUNC_IN_PROG != 0 {
         (guard, dinode) = Box::pin(finish_truncation(volume, guard, ino)).await?;

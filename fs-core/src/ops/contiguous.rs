@@ -59,7 +59,7 @@ async fn try_make(volume: &Volume, name: &[u8], len_bytes: u64) -> Result<Option
     stage.take_first(start, count);
     map::map_for_write(&mut stage, &mut file, 0, blocks).await?;
     file.size = blocks * block_bytes;
-    file.write_to(stage.edit(ino.addr(), BlockKind::DINODE).await?);
+    stage.write_dinode(&file).await?;
     stage.set_owner(root.ino);
     add_entry(&mut stage, &mut root, name, Link { ino, formal: generation, kind: file.kind }).await?;
 

@@ -1,9 +1,8 @@
 //! Implements copy_file_range(2): copies between files without passing the data through the caller.
 
-use crate::disk::blocks::{Blocks, Edit};
+use crate::disk::blocks::Blocks;
 use crate::error::FsError;
 use crate::format::dinode::Dinode;
-use crate::format::meta::BlockKind;
 use crate::glock::GlockGuard;
 use crate::glock::service::Mode;
 use crate::inode::{beyond_eof, content, map, truncate};
@@ -157,7 +156,7 @@ async fn step(
             Ok(step) => {
                 touch(&mut dinode, stage.time());
                 drop_privileges(&mut stage, &mut dinode, caller, false).await?;
-                dinode.write_to(stage.edit(to.ino.addr(), BlockKind::DINODE).await?);
+                stage.write_dinode(&dinode).await?;
                 stage.commit().await.map(|_| step)
             }
             Err(error) => {

@@ -257,7 +257,7 @@ pub(super) async fn stage_inode<'v>(
         New::Node { .. } => {}
     }
     acls::store_inherited(&mut stage, &mut inode, &inherited).await?;
-    inode.write_to(stage.edit(ino.addr(), BlockKind::DINODE).await?);
+    stage.write_dinode(&inode).await?;
     Ok(StagedInode { stage, inode, new_guard })
 }
 
@@ -291,8 +291,7 @@ pub(crate) async fn tmpfile(volume: &Volume, parent: InodeNo, new: NewInode<'_>)
 pub(super) async fn add_entry(stage: &mut Stage<'_>, dir: &mut Dinode, name: &[u8], link: Link) -> Result<(), FsError> {
     dir::insert(stage, dir, name, link).await?;
     touch(dir, stage.time());
-    dir.write_to(stage.edit(dir.ino.addr(), BlockKind::DINODE).await?);
-    Ok(())
+    stage.write_dinode(dir).await
 }
 
 /// The allocation goal of a new inode: near its directory. Subdirectories of the root, and of directories that have
@@ -401,7 +400,7 @@ pub(crate) async fn link(
         directory::stage_tag(&mut stage, ino, tag).await?;
     }
     inode.ctime = stage.time();
-    inode.write_to(stage.edit(ino.addr(), BlockKind::DINODE).await?);
+    stage.write_dinode(&inode).await?;
     volume.refs.take(ino);
     volume.note_entry(ino, parent, name);
     stage.commit().await.inspect_err(|_| volume.refs.put(ino, 1))?;

@@ -1,9 +1,7 @@
 //! Implements read, write and seek on regular files, and the update of access times.
 
-use crate::disk::blocks::Edit;
 use crate::error::FsError;
 use crate::format::dinode::{Dinode, flags};
-use crate::format::meta::BlockKind;
 use crate::glock::service::{Mode, Name};
 use crate::glock::{GlockGuard, served};
 use crate::inode::ranges::RangeAccess;
@@ -187,7 +185,7 @@ async fn store_access_time(volume: &Volume, ino: InodeNo, guard: &mut GlockGuard
     let mut dinode = volume.dinode(ino).await?;
     let mut stage = Stage::new(volume, dinode.ino);
     dinode.atime = stage.time();
-    dinode.write_to(stage.edit(dinode.ino.addr(), BlockKind::DINODE).await?);
+    stage.write_dinode(&dinode).await?;
     match stage.commit().await {
         // A read does not fail because the access time cannot be stored.
         Ok(_) | Err(FsError::NoSpace) => Ok(()),
@@ -378,7 +376,7 @@ async fn restore_size(volume: &Volume, ino: InodeNo, size: u64) -> Result<(), Fs
     }
     let mut stage = Stage::new(volume, ino);
     truncate::shrink(&mut stage, &mut dinode, size).await?;
-    dinode.write_to(stage.edit(ino.addr(), BlockKind::DINODE).await?);
+    stage.write_dinode(&dinode).await?;
     stage.commit().await?;
     truncate::finish(volume, ino).await
 }
@@ -430,7 +428,7 @@ async fn try_write(volume: &Volume, request: WriteRequest, offset: u64, data: &[
     if !how.from_cache {
         drop_privileges(&mut stage, &mut dinode, caller, how.drop_privileges).await?;
     }
-    dinode.write_to(stage.edit(ino.addr(), BlockKind::DINODE).await?);
+    stage.write_dinode(&dinode).await?;
     stage.completing(None).commit().await?;
     Ok(())
 }

@@ -8,7 +8,7 @@ use futures_util::future::join_all;
 
 use crate::error::FsError;
 use crate::glock::interrupt::with_lock_timeout;
-use crate::glock::service::{Mode, Name};
+use crate::glock::service::Name;
 use crate::volume::Volume;
 
 /// How long a peer may take to reply.
@@ -82,8 +82,7 @@ async fn query_size(volume: &Volume, jid: u32) -> Result<SizeReply, FsError> {
             volume.env.sleep(RETRY_INTERVAL).await;
         }
         let ask_once = async {
-            if let Some(journal) = volume.glocks.lock_at_once(Name::journal(jid), Mode::Exclusive).await? {
-                journal.demote(Mode::Unlocked);
+            if volume.glocks.is_journal_free(jid).await? {
                 return Ok(SizeReply::Unused);
             }
             let report = volume.glocks.glimpse(Name::node(jid)).await?;

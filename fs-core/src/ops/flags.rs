@@ -1,9 +1,7 @@
 //! Reads and sets inode flags (chattr(1)).
 
-use crate::disk::blocks::Edit;
 use crate::error::FsError;
 use crate::format::dinode::{Dinode, flags};
-use crate::format::meta::BlockKind;
 use crate::glock::service::Mode;
 use crate::stage::Stage;
 use crate::types::{Caller, Capabilities, FileKind, InodeFlags, InodeNo};
@@ -103,7 +101,7 @@ pub async fn set(
     let mut dinode = volume.dinode(ino).await?;
     dinode.flags = new;
     dinode.ctime = stage.time();
-    dinode.write_to(stage.edit(ino.addr(), BlockKind::DINODE).await?);
+    stage.write_dinode(&dinode).await?;
     stage.commit().await?;
     Ok(())
 }

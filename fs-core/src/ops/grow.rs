@@ -105,7 +105,7 @@ async fn add(volume: &Volume, locations: &[RgrpLocation]) -> Result<(), FsError>
     let end = rindex.size;
     content::write(&mut stage, &mut rindex, end, &entries).await?;
     touch(&mut rindex, stage.time());
-    rindex.write_to(stage.edit(rindex.ino.addr(), BlockKind::DINODE).await?);
+    stage.write_dinode(&rindex).await?;
     let used = stage.taken_first();
     let header = stage.create(first.addr, BlockKind::RGRP);
     RgrpHeader::start(first, distance(first, locations.get(1)), header);

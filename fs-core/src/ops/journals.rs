@@ -78,8 +78,7 @@ async fn is_one_free(volume: &Volume, count: u32) -> Result<bool, FsError> {
         return Ok(true);
     }
     for jid in (0..count).filter(|jid| *jid != volume.journal.jid()) {
-        if let Some(lock) = volume.glocks.lock_at_once(Name::journal(jid), Mode::Exclusive).await? {
-            lock.demote(Mode::Unlocked);
+        if volume.glocks.is_journal_free(jid).await? {
             return Ok(true);
         }
     }
@@ -177,7 +176,7 @@ impl NewSystemFiles<'_> {
                 map::map_for_write(stage, &mut file, 0, blocks).await?
             }
         };
-        file.write_to(stage.edit(ino.addr(), BlockKind::DINODE).await?);
+        stage.write_dinode(&file).await?;
         stage.set_owner(dir.ino);
         add_entry(stage, dir, name.as_bytes(), Link { ino, formal: generation, kind: file.kind }).await?;
         Ok((ino, extents))

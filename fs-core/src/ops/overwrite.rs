@@ -13,10 +13,8 @@ use block::device::IoBuf;
 use futures_util::future::join_all;
 
 use crate::cache::CacheView;
-use crate::disk::blocks::Edit;
 use crate::error::FsError;
 use crate::format::dinode::{Dinode, flags};
-use crate::format::meta::BlockKind;
 use crate::glock::interrupt;
 use crate::glock::service::{Mode, Name};
 use crate::inode::map::{self, Extent};
@@ -195,7 +193,7 @@ async fn update_times(volume: &Volume, ino: InodeNo) -> Result<Dinode, FsError> 
 /// Commits `dinode` with new times. The caller has read it under the [`DINODE`] lock.
 async fn commit(mut stage: Stage<'_>, mut dinode: Dinode) -> Result<Dinode, FsError> {
     touch(&mut dinode, stage.volume().env.now());
-    dinode.write_to(stage.edit(dinode.ino.addr(), BlockKind::DINODE).await?);
+    stage.write_dinode(&dinode).await?;
     stage.commit().await?;
     Ok(dinode)
 }

@@ -4,10 +4,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::dir::{self, Link};
-use crate::disk::blocks::Edit;
 use crate::error::FsError;
 use crate::format::dinode::Dinode;
-use crate::format::meta::BlockKind;
 use crate::glock::interrupt::with_lock_timeout;
 use crate::glock::service::{Mode, Name};
 use crate::glock::{GlockGuard, served};
@@ -287,8 +285,7 @@ fn parents_in_order(from: InodeNo, to: InodeNo, above_from: &[InodeNo], above_to
 async fn stage_dinodes(locked: &mut LockedInodes<'_>, stage: &mut Stage<'_>, inos: &[InodeNo]) -> Result<(), FsError> {
     for ino in inos {
         stage.set_owner(*ino);
-        let inode = locked.get(*ino)?;
-        inode.write_to(stage.edit(ino.addr(), BlockKind::DINODE).await?);
+        stage.write_dinode(locked.get(*ino)?).await?;
     }
     Ok(())
 }

@@ -1,10 +1,8 @@
 //! Implements unlink and rmdir.
 
 use crate::dir;
-use crate::disk::blocks::Edit;
 use crate::error::FsError;
 use crate::format::dinode::Dinode;
-use crate::format::meta::BlockKind;
 use crate::format::rgrp::BlockState;
 use crate::glock::service::Mode;
 use crate::ops::attrs::{check_changeable, check_sticky};
@@ -77,7 +75,7 @@ async fn attempt(
     if directory {
         one_link_less(&mut dir)?;
     }
-    dir.write_to(stage.edit(parent.addr(), BlockKind::DINODE).await?);
+    stage.write_dinode(&dir).await?;
     let orphan = drop_link(&mut stage, &mut inode).await?;
     stage.completing(None).commit().await?;
     if orphan {
@@ -103,6 +101,6 @@ pub(crate) async fn drop_link(stage: &mut Stage<'_>, inode: &mut Dinode) -> Resu
     if orphan {
         stage.set_inode_state(inode.ino, BlockState::Dinode, BlockState::Unlinked).await?;
     }
-    inode.write_to(stage.edit(inode.ino.addr(), BlockKind::DINODE).await?);
+    stage.write_dinode(inode).await?;
     Ok(orphan)
 }

@@ -3,7 +3,6 @@
 //! The kernel has already checked the caller's access to the namespace (xattr(7)). This file checks the rules that
 //! depend on the volume and the inode.
 
-use crate::disk::blocks::Edit;
 use crate::error::FsError;
 use crate::format::dinode::Dinode;
 use crate::format::meta::BlockKind;
@@ -171,7 +170,7 @@ pub(crate) async fn removexattr(volume: &Volume, ino: InodeNo, name: &[u8]) -> R
 
 async fn finish(mut stage: Stage<'_>, mut dinode: Dinode) -> Result<(), FsError> {
     dinode.ctime = stage.time();
-    dinode.write_to(stage.edit(dinode.ino.addr(), BlockKind::DINODE).await?);
+    stage.write_dinode(&dinode).await?;
     stage.commit().await?;
     Ok(())
 }

@@ -180,7 +180,7 @@ async fn write(
         file::write_extended(&mut stage, &mut dinode, id, &record, entry.as_bytes()).await?;
         stage.set_quota(id, pending.saturating_neg(), record);
     }
-    dinode.write_to(stage.edit(ino.addr(), BlockKind::DINODE).await?);
+    stage.write_dinode(&dinode).await?;
     stage.commit().await.map(drop)
 }
 

@@ -6,7 +6,7 @@
 use zerocopy::{FromBytes, FromZeros, IntoBytes};
 
 use super::{QuotaId, QuotaKind, QuotaRecord};
-use crate::disk::blocks::{BlockImage, Blocks, Edit};
+use crate::disk::blocks::{BlockImage, Blocks};
 use crate::error::{CorruptKind, FsError};
 use crate::format::dinode::{self, Dinode, flags};
 use crate::format::meta::BlockKind;
@@ -209,7 +209,7 @@ pub(crate) async fn write(
     for (id, record) in records {
         write_one(stage, &mut dinode, *id, record).await?;
     }
-    dinode.write_to(stage.edit(ino.addr(), BlockKind::DINODE).await?);
+    stage.write_dinode(&dinode).await?;
     Ok(())
 }
 

@@ -1,10 +1,8 @@
 //! Folds pending quota changes: moves them from this node's change file into the quota file.
 
 use super::{QuotaId, QuotaRecord, file, load};
-use crate::disk::blocks::Edit;
 use crate::error::FsError;
 use crate::format::dinode::flags;
-use crate::format::meta::BlockKind;
 use crate::glock::interrupt::InterruptibleSteps;
 use crate::glock::service::{Mode as LockMode, Name};
 use crate::stage::Stage;
@@ -103,7 +101,7 @@ async fn fold_some(volume: &Volume, ino: InodeNo, ids: &[QuotaId], max: usize) -
                 break;
             }
         }
-        dinode.write_to(stage.edit(ino.addr(), BlockKind::DINODE).await?);
+        stage.write_dinode(&dinode).await?;
         stage.commit().await?;
         Ok(())
     };

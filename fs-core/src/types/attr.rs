@@ -20,7 +20,7 @@ impl Timestamp {
 }
 
 /// File types, as the four type bits of a mode.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum FileKind {
     /// Named pipe.
     Fifo,

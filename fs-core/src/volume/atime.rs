@@ -1,6 +1,6 @@
 //! Holds the atime policy of a mount, which a remount can change.
 
-use std::sync::atomic::{AtomicU8, Ordering};
+use parking_lot::Mutex;
 
 pub use crate::types::options::AtimePolicy;
 
@@ -32,45 +32,25 @@ pub enum Atime {
 
 /// The [`AccessTimes`] in effect, which can be changed while operations read them.
 #[derive(Debug)]
-pub struct Current {
-    files: AtomicU8,
-    directories: AtomicU8,
-}
+pub struct Current(Mutex<AccessTimes>);
 
 impl Current {
     /// Starts with `times`.
     #[must_use]
     pub(crate) const fn new(times: AccessTimes) -> Self {
-        Self { files: AtomicU8::new(encode(times.files)), directories: AtomicU8::new(encode(times.directories)) }
+        Self(Mutex::new(times))
     }
 
     /// Changes the policies for every read that begins later.
     pub fn set(&self, times: AccessTimes) {
-        self.files.store(encode(times.files), Ordering::Relaxed);
-        self.directories.store(encode(times.directories), Ordering::Relaxed);
+        *self.0.lock() = times;
     }
 
     /// The policy in effect for an inode.
     #[must_use]
     pub(crate) fn policy(&self, is_directory: bool) -> AtimePolicy {
-        let encoded = if is_directory { &self.directories } else { &self.files };
-        match encoded.load(Ordering::Relaxed) {
-            NOATIME => AtimePolicy::Noatime,
-            STRICTATIME => AtimePolicy::Strictatime,
-            _ => AtimePolicy::Relatime,
-        }
-    }
-}
-
-const RELATIME: u8 = 0;
-const NOATIME: u8 = 1;
-const STRICTATIME: u8 = 2;
-
-const fn encode(policy: AtimePolicy) -> u8 {
-    match policy {
-        AtimePolicy::Relatime => RELATIME,
-        AtimePolicy::Noatime => NOATIME,
-        AtimePolicy::Strictatime => STRICTATIME,
+        let times = self.0.lock();
+        if is_directory { times.directories } else { times.files }
     }
 }
 

@@ -14,7 +14,7 @@ use crate::format::indirect::{self, FIRST_IN_INDIRECT};
 use crate::format::meta::{self, BlockKind};
 use crate::format::rgrp::BlockState;
 use crate::format::xattr::{self, NewRecord, Shape, XattrRecord};
-use crate::inode::map::more_blocks;
+use crate::inode::map::{free_block, more_blocks};
 use crate::stage::Stage;
 use crate::types::BlockAddr;
 use crate::xattr::{XattrName, area, find, record_blocks};
@@ -22,16 +22,6 @@ use crate::xattr::{XattrName, area, find, record_blocks};
 /// The filesystem format of the volume.
 fn format(stage: &Stage<'_>) -> u32 {
     stage.volume().superblock.fs_format
-}
-
-/// Frees a block of the inode's attributes.
-pub(super) async fn free_block(stage: &mut Stage<'_>, dinode: &mut Dinode, addr: BlockAddr) -> Result<(), FsError> {
-    // The dinode itself is counted as well, so one has to remain.
-    let left = dinode.blocks.checked_sub(1).filter(|left| *left > 0);
-    let left = left.ok_or(CorruptKind::DinodeBlocks { blocks: dinode.blocks }.at(dinode.ino.addr()))?;
-    stage.free_meta(addr).await?;
-    dinode.blocks = left;
-    Ok(())
 }
 
 /// Creates or replaces an attribute. Changes `dinode`, which the caller writes back. A value that needs no more blocks

@@ -7,11 +7,11 @@ use crate::format::indirect::{self, FIRST_IN_INDIRECT};
 use crate::format::meta::BlockKind;
 use crate::format::xattr;
 use crate::glock::interrupt::InterruptibleSteps;
+use crate::inode::map::free_block;
 use crate::prefetch::xattrs as prefetch;
 use crate::stage::Stage;
 use crate::types::{BlockAddr, InodeNo};
 use crate::volume::Volume;
-use crate::xattr::change::free_block;
 
 /// The log blocks after which a transaction ends. It can exceed this by one record, of at most 255 blocks in as many
 /// resource groups.
@@ -38,7 +38,7 @@ pub(crate) async fn free_all(volume: &Volume, ino: InodeNo) -> Result<(), FsErro
         }
         prefetch::on_records_read(volume, &dinode).await;
         step(&mut stage, &mut dinode).await?;
-        dinode.write_to(stage.edit(ino.addr(), BlockKind::DINODE).await?);
+        stage.write_dinode(&dinode).await?;
         stage.commit().await?;
         steps.done();
     }

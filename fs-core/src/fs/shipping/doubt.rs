@@ -101,10 +101,8 @@ impl Fs {
         }
         // Other nodes try the journal's glock only under this one, and would take it for a sign of use.
         let _mounting = glocks.lock(Name::MOUNT, Mode::Exclusive).await?;
-        match glocks.lock_at_once(name, Mode::Exclusive).await? {
-            Some(unused) => unused.demote(Mode::Unlocked),
-            None if mutant!(ReceiptReadBeforeReplay) => {}
-            None => return Ok(None),
+        if !glocks.is_journal_free(jid).await? && !mutant!(ReceiptReadBeforeReplay) {
+            return Ok(None);
         }
         let files = jindex::node_files(&self.volume, "statfs_change").await?;
         let (_, file) = files.get(jid as usize).ok_or(FsError::Bug("a peer has named an unknown journal"))?;
