@@ -129,7 +129,7 @@ pub async fn mount(
     glocks.contention().attach(&env, refs.paths(root));
     // No other node mounts meanwhile, so a journal that no peer holds is free.
     let mounting = if glocks.is_shared() { Some(take_mount_glock(&env, &glocks).await?) } else { None };
-    let writers = glocks.journal_writers();
+    let writers = glocks.service.journal_writers();
     let me = writers.as_ref().map_or(Writer::SINGLE_NODE, |writers| writers.me);
     let others = writers.map(|writers| writers.others).unwrap_or_default();
     let is_first = others.is_empty();
@@ -311,7 +311,7 @@ async fn lock_own_node<'a>(
         if let Some(lock) = with_lock_timeout(env, wait, glocks.lock(Name::node(jid), Mode::Exclusive)).await? {
             return Ok(Some(lock));
         }
-        if glocks.is_held_by_live_peer(Name::node(jid)).await {
+        if glocks.service.is_held_by_live_peer(Name::node(jid)).await {
             if mounts_frozen {
                 return Ok(None);
             }

@@ -277,12 +277,6 @@ impl Rgrps {
         Ok(Name::rgrp(self.group(number)?.location.addr.0))
     }
 
-    /// Locks a group for this node, and calls [`Rgrps::enter`].
-    pub(super) async fn lock_and_enter(&self, number: usize) -> Result<(&ResourceGroup, GlockGuard<'_>), FsError> {
-        let guard = self.glocks.lock_for_node(self.name(number)?).await?;
-        Ok((self.enter(number).await?, guard))
-    }
-
     /// Loads a locked group and counts one more user, which keeps it in memory until [`Rgrps::exit`].
     pub(super) async fn enter(&self, number: usize) -> Result<&ResourceGroup, FsError> {
         let group = self.group(number)?;

@@ -110,7 +110,8 @@ impl Rgrps {
     /// # Errors
     /// Errors from reading the group.
     pub(crate) async fn begin_trim(&self, number: usize) -> Result<Option<GlockGuard<'_>>, FsError> {
-        let (group, guard) = self.lock_and_enter(number).await?;
+        let guard = self.glocks.lock_for_node(self.name(number)?).await?;
+        let group = self.enter(number).await?;
         let trimmed = self.state(group).is_none_or(|mut loaded| {
             loaded.trim_is_whole = loaded.frees_pending == 0;
             loaded.header.flags & FLAG_TRIMMED != 0

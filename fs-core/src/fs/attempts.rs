@@ -113,7 +113,7 @@ impl Fs {
     /// Returns the result `done` of a change. Makes the change durable first on a `sync` mount, or if peers may be
     /// about to evict this node.
     pub(super) async fn sync_if_required<T>(&self, done: T) -> Result<T, FsError> {
-        if self.volume.is_synchronous() || self.volume.glocks.is_cut_off() {
+        if self.volume.is_synchronous() || self.volume.glocks.service.is_cut_off() {
             self.volume.journal.sync().await?;
         }
         Ok(done)

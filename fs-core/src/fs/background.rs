@@ -156,7 +156,7 @@ impl Fs {
         }
         self.if_writable(mount::counts::fold(&self.volume)).await?;
         self.handle_background_result(self.publish_directory_usage().await);
-        let membership = self.volume.glocks.journal_writers();
+        let membership = self.volume.glocks.service.journal_writers();
         self.volume.peer_free_timeout.recover();
         if *known == membership {
             return Ok(());

@@ -47,7 +47,7 @@ impl Fs {
 
     /// The step of an unmount after the journal is closed. A mark that stays does no harm, so the unmount succeeds.
     pub(super) async fn release_in_use_mark(&self) {
-        if !self.volume.glocks.is_lease_valid() || self.clears_mark.lock().await.replace(false) != Some(true) {
+        if !self.volume.glocks.service.is_lease_valid() || self.clears_mark.lock().await.replace(false) != Some(true) {
             return;
         }
         if let Err(error) = with_lock_timeout(&self.volume.env, LOCK_TIMEOUT, in_use::release(&self.volume)).await {

@@ -25,13 +25,13 @@ impl Fs {
     }
 
     /// # Errors
-    /// As [`ops::attrs::getattr`].
+    /// As [`ops::glimpse::getattr`].
     pub fn getattr(&self, ino: InodeNo) -> OpFuture<'_, Attr> {
         boxed(move || async move {
             if let Some(shipped) = self.try_shipping(ino, || self.ship_getattr(ino)).await {
                 return self.checked(shipped).await;
             }
-            self.checked(ops::attrs::getattr(&self.volume, ino).await).await
+            self.checked(ops::glimpse::getattr(&self.volume, ino).await).await
         })
     }
 

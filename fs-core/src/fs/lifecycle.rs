@@ -65,7 +65,7 @@ impl Fs {
                 if let Either::Right((_, serve)) = select(serve, others).await {
                     serve.await;
                 }
-                if let Some(channel) = self.volume.glocks.calls() {
+                if let Some(channel) = self.volume.glocks.service.calls() {
                     channel.stop_serving();
                 }
             };

@@ -7,7 +7,7 @@ impl Fs {
     /// The quota mode of the mount.
     #[must_use]
     pub const fn quota_mode(&self) -> quota::QuotaMode {
-        self.volume.quotas.mode()
+        self.volume.quotas.mode
     }
 
     /// The limits and usage of a user or group.

@@ -71,7 +71,7 @@ impl Fs {
 
     /// The names of the peers that hold a glock; empty if that cannot be determined promptly.
     pub async fn lock_holders(&self, name: Name) -> Vec<String> {
-        self.volume.glocks.holder_names(name).await
+        self.volume.glocks.service.holder_names(name).await
     }
 
     /// The statistics of the peer that uses journal `jid`; `None` if its release is too old or it does not reply

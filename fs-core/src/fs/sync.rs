@@ -124,6 +124,8 @@ impl Fs {
 
     /// Whether [`Fs::background`] is running and can make progress. Callers only do its work earlier than it would.
     fn has_background_work(&self) -> bool {
-        !*self.stopped.borrow() && self.background_running.try_lock().is_err() && self.volume.glocks.is_lease_valid()
+        !*self.stopped.borrow()
+            && self.background_running.try_lock().is_err()
+            && self.volume.glocks.service.is_lease_valid()
     }
 }

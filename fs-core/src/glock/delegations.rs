@@ -135,11 +135,11 @@ impl Glocks {
     /// The delegation of `ino` that this node has received, if it is still valid.
     pub(crate) fn delegation(&self, ino: InodeNo) -> Option<Delegation> {
         let delegation = *self.delegations.received.lock().get(ino)?;
-        let is_same_epoch = self.calls()?.epoch() == delegation.epoch || mutant!(DelegationOutlivesServer);
+        let is_same_epoch = self.service.calls()?.epoch() == delegation.epoch || mutant!(DelegationOutlivesServer);
         let is_held = self.has_held_since(Name::delegation(ino), delegation.grant_seq);
         // The cause of a refusal may have passed, and no recall would end it.
         let has_expired =
             delegation.attr.is_none() && self.contention().now() >= delegation.received_at + CONTENDED_FOR;
-        (is_same_epoch && is_held && !has_expired && self.is_lease_valid()).then_some(delegation)
+        (is_same_epoch && is_held && !has_expired && self.service.is_lease_valid()).then_some(delegation)
     }
 }

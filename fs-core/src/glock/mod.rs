@@ -74,7 +74,9 @@ const SPARED_MAX: usize = 16;
 
 /// All glocks of a node.
 pub struct Glocks {
-    service: Arc<dyn LockService>,
+    /// Only this module acquires and demotes locks through it. A caller that demotes many glocks at once waits for its
+    /// send backlog, or it would delay the demotions that peers are waiting for.
+    pub(crate) service: Arc<dyn LockService>,
     /// Whether peers may have the volume mounted.
     is_shared: bool,
     grant_counter: Arc<GrantCounter>,
@@ -297,11 +299,6 @@ impl Glocks {
         Ok(Some(guard).filter(|guard| guard.granted().covers(mode)))
     }
 
-    /// See [`LockService::require_directory_quotas`].
-    pub(crate) async fn require_directory_quotas(&self, is_required: bool) -> Result<(), FsError> {
-        self.service.require_directory_quotas(is_required).await
-    }
-
     /// Waits until a failed try-lock of `name` could succeed, by taking the glock in the mode that operations try: an
     /// inode exclusively, a resource group exclusively for the node, the quota file shared. With a weaker mode it could
     /// return at once, and the caller would retry in a busy loop that starves other tasks.
@@ -482,12 +479,6 @@ impl Glocks {
         });
         glock.state.lock().users += 1;
         Arc::clone(glock)
-    }
-
-    /// Waits until the backlog of messages to peers is short. Many unrequested demotions at once would delay those that
-    /// peers are waiting for.
-    pub(crate) async fn wait_for_send_backlog(&self) {
-        self.service.wait_for_send_backlog().await;
     }
 
     /// Drops one user. A glock without users enters the idle queue, whose oldest entries beyond the limit are retained

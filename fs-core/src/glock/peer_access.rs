@@ -1,22 +1,15 @@
 //! The methods of `Glocks` that coordinate with peers and the kernel: glimpses, the lease, cache invalidation and
-//! freezing. Most forward to the lock service.
+//! freezing.
 
 use std::ops::Range;
 use std::sync::Arc;
 
-use super::calls::CallChannel;
-use super::service::{CacheInvalidation, DemoteQueue, JournalWriters, KernelCaches, Kind, Mode, Name};
+use super::service::{CacheInvalidation, DemoteQueue, KernelCaches, Kind, Mode, Name};
 use super::{GlockGuard, Glocks};
 use crate::error::FsError;
 use crate::glock::interrupt;
 
 impl Glocks {
-    /// This node and its current peers. `None` in single-node mode.
-    #[must_use]
-    pub(crate) fn journal_writers(&self) -> Option<JournalWriters> {
-        self.service.journal_writers()
-    }
-
     /// The queue of demote requests, idle glocks, glimpses and prefetches.
     #[must_use]
     pub fn demote_queue(&self) -> &DemoteQueue {
@@ -98,34 +91,9 @@ impl Glocks {
         interrupt::unless_interrupted(self.service.glimpse(name)).await
     }
 
-    /// See [`LockService::holder_names`](super::LockService::holder_names).
-    pub(crate) async fn holder_names(&self, name: Name) -> Vec<String> {
-        self.service.holder_names(name).await
-    }
-
-    /// See [`LockService::is_held_by_live_peer`](super::LockService::is_held_by_live_peer).
-    pub(crate) async fn is_held_by_live_peer(&self, name: Name) -> bool {
-        self.service.is_held_by_live_peer(name).await
-    }
-
-    /// See [`LockService::calls`](super::LockService::calls).
-    pub(crate) fn calls(&self) -> Option<&dyn CallChannel> {
-        self.service.calls()
-    }
-
     /// See [`KernelCaches::has_cached_pages`].
     pub(crate) fn has_cached_pages(&self, name: Name) -> bool {
         self.service.kernel_caches().has_cached_pages(name)
-    }
-
-    pub(crate) fn is_cut_off(&self) -> bool {
-        self.service.is_cut_off()
-    }
-
-    /// See [`LockService::is_lease_valid`](super::LockService::is_lease_valid).
-    #[must_use]
-    pub(crate) fn is_lease_valid(&self) -> bool {
-        self.service.is_lease_valid()
     }
 
     /// Whether a try-lock gets the glock of journal `jid`, which is then unlocked again.
@@ -160,7 +128,7 @@ impl Glocks {
     /// # Errors
     /// `Withdrawn` if this node is no longer a member; `Interrupted`.
     pub(crate) async fn wait_for_lease(&self) -> Result<(), FsError> {
-        if self.is_lease_valid() {
+        if self.service.is_lease_valid() {
             return Ok(());
         }
         tracing::debug!("waiting for the lease");

@@ -81,7 +81,7 @@ impl ServedChange {
     /// Decides that the change takes effect. The caller holds its glocks, so it precedes whatever other nodes do once
     /// the requester has failed and lost its file locks. After the session, the requester relies on the receipt.
     pub(crate) fn approve(&self, glocks: &Glocks, outcome: Outcome) -> Result<(), FsError> {
-        let is_current = self.call.is_current() && glocks.is_lease_valid();
+        let is_current = self.call.is_current() && glocks.service.is_lease_valid();
         if !is_current && !mutant!(LateCallExecuted) {
             tracing::debug!(lock = %self.target, reason = "its session or the lease has ended", "call refused");
             return Err(FsError::Unanswered);

@@ -170,11 +170,6 @@ async fn clear_from(stage: &mut Stage<'_>, array: &PointerArray, index: usize) -
     Ok(())
 }
 
-/// First logical block that a file of `size` bytes does not need.
-fn first_unneeded(volume: &Volume, size: u64) -> u64 {
-    size.div_ceil(volume.disk.block_size().bytes_u64())
-}
-
 /// Frees the blocks beyond EOF of a file that has `TRUNC_IN_PROG`, and clears the flag. The caller holds the inode's
 /// glock, even while this waits for a peer's resource group: otherwise peers could change the file meanwhile.
 ///
@@ -235,8 +230,8 @@ async fn finish_step(volume: &Volume, ino: InodeNo) -> Result<bool, FsError> {
         Box::pin(volume.journal.sync_inode(ino)).await?;
         super::content::clear_tail(&mut stage, &dinode, dinode.size).await?;
     }
-    let from = first_unneeded(volume, dinode.size);
-    let done = free_step(&mut stage, &mut dinode, from).await?;
+    let first_unneeded = dinode.size.div_ceil(volume.block_size().bytes_u64());
+    let done = free_step(&mut stage, &mut dinode, first_unneeded).await?;
     if done {
         dinode.flags &= !flags::TRUNC_IN_PROG;
         if dinode.size == 0 {

@@ -78,11 +78,7 @@ impl Journal {
     ///
     /// # Errors
     /// Device errors, `Withdrawn`.
-    pub(crate) async fn prepare_inode_demotion(&self, ino: InodeNo) -> Result<(), FsError> {
-        self.prepare_inode_demotion_with(ino, Checksum::Restore).await
-    }
-
-    pub(crate) async fn prepare_inode_demotion_with(&self, ino: InodeNo, checksum: Checksum) -> Result<(), FsError> {
+    pub(crate) async fn prepare_inode_demotion(&self, ino: InodeNo, checksum: Checksum) -> Result<(), FsError> {
         if tracing::enabled!(tracing::Level::DEBUG)
             && let Some(blocks) = self.state.lock().dirty.get(&ino).map(BTreeSet::len)
         {

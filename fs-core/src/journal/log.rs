@@ -69,6 +69,7 @@ pub(super) struct FlushedTransaction {
     pub(super) remaining: usize,
 }
 
+#[derive(Default)]
 pub(super) struct State {
     pub(super) running: RunningTransaction,
     /// Number of the transaction that is being flushed, with its changes.
@@ -229,12 +230,6 @@ impl Journal {
         let next = map.advance(start.head, 1);
         let state = State {
             running: RunningTransaction::next(1),
-            sealed: None,
-            to_checkpoint: BTreeMap::new(),
-            flushed: VecDeque::new(),
-            dirty: HashMap::default(),
-            dirty_runs: BlockRuns::default(),
-            backlog: Backlog::default(),
             local_statfs: start.local,
             local_statfs_sealed: start.local,
             orphans_sealed: OrphanGroups::all(),
@@ -243,13 +238,7 @@ impl Journal {
             tail: start.head,
             tail_next: start.head,
             clean: true,
-            queued: 0,
-            to_discard: Vec::new(),
-            replayable: Replayable::default(),
-            demotions: Demotions::default(),
-            pace: Pace::default(),
-            group: CommitGroup::default(),
-            syncs: Syncs::default(),
+            ..State::default()
         };
         Self {
             zeroes: vec![0; disk.block_size().bytes()].into(),

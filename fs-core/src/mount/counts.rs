@@ -194,7 +194,7 @@ pub(crate) async fn refresh(volume: &Volume) -> Result<(), FsError> {
     if volume.glocks.is_shared() {
         let _guard = volume.glocks.lock(Name::inode(volume.statfs_file), Mode::Shared).await?;
         let mut counts = read(&volume.blocks(volume.statfs_file), volume.statfs_file).await?;
-        if volume.options.read_only && volume.glocks.journal_writers().is_some_and(|it| it.others.is_empty()) {
+        if volume.options.read_only && volume.glocks.service.journal_writers().is_some_and(|it| it.others.is_empty()) {
             // No writer is there to add what failed nodes have left. The cache would return this node's own file as it
             // was at the mount.
             for (_, ino) in jindex::node_files(volume, "statfs_change").await? {

@@ -155,7 +155,7 @@ pub(super) struct Recovered {
 pub(super) async fn needed_orphan_scan(volume: &Volume) -> Result<Option<OrphanScan>, FsError> {
     let mut others = Vec::new();
     // A current peer frees its own orphans.
-    let peers = volume.glocks.journal_writers().map(|writers| writers.others).unwrap_or_default();
+    let peers = volume.glocks.service.journal_writers().map(|writers| writers.others).unwrap_or_default();
     for journal in find_journals(&volume.disk, &volume.superblock).await?.maps {
         if journal.jid() != volume.journal.jid() {
             let header = head::find(&**volume.disk.device(), &journal).await?.header;
@@ -184,7 +184,7 @@ async fn recover_journals(
     if options.replay == Replay::Never {
         return inspect_journals(device, superblock, journals).await.map(Some);
     }
-    let others = glocks.journal_writers().map(|writers| writers.others).unwrap_or_default();
+    let others = glocks.service.journal_writers().map(|writers| writers.others).unwrap_or_default();
     let searches: Vec<_> = journals.iter().map(|journal| head::find(device, journal).boxed()).collect();
     let heads: Vec<Head> = futures_util::stream::iter(searches).buffered(SEARCHES_MAX).try_collect().await?;
     // A peer that resumes after an eviction keeps its journal and that journal's glock, but as a new `Writer`. `others`

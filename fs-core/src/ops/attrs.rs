@@ -157,12 +157,6 @@ fn is_touch(change: &SetAttr) -> bool {
 }
 
 /// # Errors
-/// Read errors.
-pub(crate) async fn getattr(volume: &Volume, ino: InodeNo) -> Result<Attr, FsError> {
-    Ok(glimpse::stat(volume, ino).await?.attr)
-}
-
-/// # Errors
 /// `NotPermitted`, `ReadOnly`, `IsDirectory` and `Invalid` for resizing a non-regular file, `TooLarge`, `NoSpace`,
 /// `QuotaExceeded`; read and journal errors.
 pub(crate) async fn setattr(volume: &Volume, ino: InodeNo, change: &SetAttr, caller: Caller) -> Result<Attr, FsError> {

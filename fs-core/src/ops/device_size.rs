@@ -42,7 +42,7 @@ pub(crate) async fn check_size(
     needed_bytes: u64,
     unreported: Unreported,
 ) -> Result<(), FsError> {
-    if volume.glocks.journal_writers().is_none_or(|membership| membership.others.is_empty()) {
+    if volume.glocks.service.journal_writers().is_none_or(|membership| membership.others.is_empty()) {
         return Ok(());
     }
     let others = (0..journals).filter(|jid| *jid != volume.journal.jid());
@@ -59,7 +59,7 @@ pub(crate) async fn check_size(
             ),
             SizeReply::Unused | SizeReply::Size(_) | SizeReply::Missing => continue,
         };
-        let names = volume.glocks.holder_names(Name::journal(jid)).await;
+        let names = volume.glocks.service.holder_names(Name::journal(jid)).await;
         let node = names.first().map_or_else(|| format!("the node using journal {jid}"), |name| format!("node {name}"));
         problems.push(format!("{node} {problem}"));
     }

@@ -70,7 +70,7 @@ pub(crate) async fn is_read_only_peer(volume: &Volume, jid: u32) -> bool {
 
 /// The status of each peer that reports one, with its journal.
 pub(crate) async fn ask_peers(volume: &Volume) -> Result<Vec<(u32, FreeStatus)>, FsError> {
-    if volume.glocks.journal_writers().is_none_or(|membership| membership.others.is_empty()) {
+    if volume.glocks.service.journal_writers().is_none_or(|membership| membership.others.is_empty()) {
         return Ok(Vec::new());
     }
     let journals = unless_unreadable(with_lock_timeout(&volume.env, REPLY_TIMEOUT, jindex::count(volume)).await)?;

@@ -117,19 +117,20 @@ impl GlimpseReply {
 ///
 /// # Errors
 /// `Corrupt` if the block is no longer a dinode; read errors.
-pub(crate) async fn stat(volume: &Volume, ino: InodeNo) -> Result<InodeStat, FsError> {
-    stat_with(volume, ino, false).await
+pub(crate) async fn getattr(volume: &Volume, ino: InodeNo) -> Result<Attr, FsError> {
+    Ok(stat(volume, ino, false).await?.attr)
 }
 
-/// As `stat`, for a lookup. In an open with `O_CREAT`, the kernel holds the directory's lock meanwhile. A file's glock
-/// is therefore left to the next request, so that the glocks of a directory's files move between nodes concurrently.
+/// As [`getattr`], for a lookup. In an open with `O_CREAT`, the kernel holds the directory's lock meanwhile. A file's
+/// glock is therefore left to the next request, so that the glocks of a directory's files move between nodes
+/// concurrently.
 pub(crate) async fn stat_entry(volume: &Volume, link: Link) -> Result<InodeStat, FsError> {
     // The kernel may have evicted a directory whose operations this node ships. A glimpse needs its iopen glock again.
     let is_served = link.kind == FileKind::Directory && volume.glocks.routes.server(link.ino).is_some();
     if is_served && !volume.glocks.has(Name::inode(link.ino), Mode::Shared) {
         pin(volume, link.ino).await?;
     }
-    stat_with(volume, link.ino, link.kind == FileKind::Regular).await
+    stat(volume, link.ino, link.kind == FileKind::Regular).await
 }
 
 /// Takes the iopen glock of an inode that has a reference.
@@ -138,7 +139,7 @@ pub(crate) async fn pin(volume: &Volume, ino: InodeNo) -> Result<(), FsError> {
     volume.glocks.lock(Name::iopen(ino), Mode::Shared).await.map(drop)
 }
 
-async fn stat_with(volume: &Volume, ino: InodeNo, always_glimpses: bool) -> Result<InodeStat, FsError> {
+async fn stat(volume: &Volume, ino: InodeNo, always_glimpses: bool) -> Result<InodeStat, FsError> {
     // A holder that queued behind a demotion would have to request the glock again, and wait for the peer's minimum
     // hold time.
     let name = Name::inode(ino);
@@ -207,7 +208,7 @@ pub async fn reply(volume: &Volume, name: Name) -> Option<Vec<u8>> {
         return None;
     }
     let message = encode(volume, &dinode);
-    volume.glocks.is_lease_valid().then_some(message)
+    volume.glocks.service.is_lease_valid().then_some(message)
 }
 
 /// The attributes of an inode as the reply to a glimpse.

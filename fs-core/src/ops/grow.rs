@@ -16,6 +16,7 @@ use crate::format::meta::{self, BlockKind};
 use crate::format::rgrp::{RgrpHeader, RgrpLocation};
 use crate::glock::service::{Mode, Name};
 use crate::inode::content;
+use crate::journal::in_place::Checksum;
 use crate::mount::counts;
 use crate::ops::device_size::{self, Unreported};
 use crate::ops::journals;
@@ -114,7 +115,7 @@ async fn add(volume: &Volume, locations: &[RgrpLocation]) -> Result<(), FsError>
         i64::try_from(locations.iter().map(|location| u64::from(location.data)).sum::<u64>()).unwrap_or(i64::MAX);
     stage.add_counts(StatfsDelta { total: added, free: added, dinodes: 0 });
     stage.commit().await?;
-    volume.journal.prepare_inode_demotion(volume.rindex).await?;
+    volume.journal.prepare_inode_demotion(volume.rindex, Checksum::Restore).await?;
     // The header was cached without its group's glock, so a peer may change it before this node acquires that.
     volume.cache.forget(first.addr);
     volume.rgrps.add(locations.to_vec());

@@ -74,7 +74,7 @@ pub async fn add(volume: &Volume, when: When) -> Result<(), FsError> {
 /// Whether `count` journals leave one for a mounting node.
 async fn is_one_free(volume: &Volume, count: u32) -> Result<bool, FsError> {
     // A try-lock also fails if the mounting node has just taken the journal, or while a failed node is recovered.
-    if volume.glocks.journal_writers().is_some_and(|nodes| count as usize > nodes.others.len()) {
+    if volume.glocks.service.journal_writers().is_some_and(|nodes| count as usize > nodes.others.len()) {
         return Ok(true);
     }
     for jid in (0..count).filter(|jid| *jid != volume.journal.jid()) {

@@ -50,7 +50,7 @@ pub(crate) async fn serve(volume: &Volume, stop: impl Future<Output = ()>) {
         };
         let prefetch = async { Some(prefetch_glocks_for_creates(volume, queue.next_create_prefetch().await).boxed()) };
         let unreferenced = async {
-            volume.glocks.wait_for_send_backlog().await;
+            volume.glocks.service.wait_for_send_backlog().await;
             let permit = iopen_permits.acquire().await;
             Some(demote_iopen(volume, volume.refs.next_iopen_to_demote().await).map(|()| drop(permit)).boxed())
         };

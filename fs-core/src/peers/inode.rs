@@ -38,7 +38,7 @@ pub(super) async fn write_back(
     }
     let expects_writer = keep == Mode::Unlocked || lock.follows_writer();
     let checksum = if has_payload && expects_writer { Checksum::Omit } else { Checksum::Restore };
-    journal.prepare_inode_demotion_with(ino, checksum).await?;
+    journal.prepare_inode_demotion(ino, checksum).await?;
     if lacks_checksum
         && checksum == Checksum::Restore
         && let Some(_permit) = volume.gate.try_pass().filter(|_| !volume.is_read_only())

@@ -175,9 +175,9 @@ async fn write(
     let mut stage = Stage::new(volume, ino);
     let mut dinode = volume.dinode(ino).await?;
     dinode.flags |= flags::JDATA;
-    file::write_extended(&mut stage, &mut dinode, HEADER, &QuotaRecord::default(), header.as_bytes()).await?;
+    file::write(&mut stage, &mut dinode, HEADER, &QuotaRecord::default(), header.as_bytes()).await?;
     if let Some((id, record, pending, entry)) = account {
-        file::write_extended(&mut stage, &mut dinode, id, &record, entry.as_bytes()).await?;
+        file::write(&mut stage, &mut dinode, id, &record, entry.as_bytes()).await?;
         stage.set_quota(id, pending.saturating_neg(), record);
     }
     stage.write_dinode(&dinode).await?;

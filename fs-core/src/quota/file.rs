@@ -8,12 +8,12 @@ use zerocopy::{FromBytes, FromZeros, IntoBytes};
 use super::{QuotaId, QuotaKind, QuotaRecord};
 use crate::disk::blocks::{BlockImage, Blocks};
 use crate::error::{CorruptKind, FsError};
-use crate::format::dinode::{self, Dinode, flags};
+use crate::format::dinode::{self, Dinode};
 use crate::format::meta::BlockKind;
 use crate::format::system_files::RawQuota;
 use crate::inode::{content, map};
 use crate::stage::Stage;
-use crate::types::{BlockAddr, InodeNo};
+use crate::types::BlockAddr;
 
 /// Size of a record, in bytes.
 pub(crate) const RECORD_BYTES: u64 = size_of::<RawQuota>() as u64;
@@ -195,39 +195,12 @@ impl<'a, B: Blocks> Scan<'a, B> {
     }
 }
 
-/// Stages the writes of `records` to the quota file `ino`. The caller holds the quota glock exclusively.
+/// Stages the write of one record, whose reserved bytes then start with `extension`. The caller holds the quota glock
+/// exclusively, and writes `dinode` back.
 ///
 /// # Errors
 /// `NoSpace`; read errors.
-pub(crate) async fn write(
-    stage: &mut Stage<'_>,
-    ino: InodeNo,
-    records: &[(QuotaId, QuotaRecord)],
-) -> Result<(), FsError> {
-    let mut dinode = stage.volume().dinode(ino).await?;
-    dinode.flags |= flags::JDATA;
-    for (id, record) in records {
-        write_one(stage, &mut dinode, *id, record).await?;
-    }
-    stage.write_dinode(&dinode).await?;
-    Ok(())
-}
-
-/// Stages the write of one record. The caller writes `dinode` back.
-///
-/// # Errors
-/// As [`write`].
-pub(crate) async fn write_one(
-    stage: &mut Stage<'_>,
-    dinode: &mut Dinode,
-    id: QuotaId,
-    record: &QuotaRecord,
-) -> Result<(), FsError> {
-    write_extended(stage, dinode, id, record, &[]).await
-}
-
-/// As [`write_one`]; the record's reserved bytes then start with `extension`.
-pub(super) async fn write_extended(
+pub(super) async fn write(
     stage: &mut Stage<'_>,
     dinode: &mut Dinode,
     id: QuotaId,

@@ -31,7 +31,7 @@ pub(super) async fn fold(volume: &Volume) -> Result<(), FsError> {
     let mut left = due.as_slice();
     let steps = InterruptibleSteps::begin();
     while !left.is_empty() {
-        let (done, result) = fold_with_restarts(volume, ino, left, RECORDS_MAX).await?;
+        let (done, result) = fold_with_restarts(volume, ino, left.get(..RECORDS_MAX).unwrap_or(left)).await?;
         match result {
             Ok(()) => {}
             // Retry one by one, because records in allocated blocks need no space.
@@ -49,7 +49,7 @@ pub(super) async fn fold(volume: &Volume) -> Result<(), FsError> {
 
 async fn fold_each(volume: &Volume, ino: InodeNo, ids: &[QuotaId]) -> Result<(), FsError> {
     for id in ids {
-        match fold_with_restarts(volume, ino, std::slice::from_ref(id), 1).await?.1 {
+        match fold_with_restarts(volume, ino, std::slice::from_ref(id)).await?.1 {
             Ok(()) | Err(FsError::NoSpace) => {}
             Err(error) => return Err(error),
         }
@@ -62,10 +62,9 @@ async fn fold_with_restarts(
     volume: &Volume,
     ino: InodeNo,
     ids: &[QuotaId],
-    max: usize,
 ) -> Result<(usize, Result<(), FsError>), FsError> {
     let attempt = || async move {
-        match fold_some(volume, ino, ids, max).await {
+        match fold_some(volume, ino, ids).await {
             (_, Err(error @ FsError::Contended { .. })) => Err(error),
             ended => Ok(ended),
         }
@@ -73,18 +72,17 @@ async fn fold_with_restarts(
     volume.restart_if_contended(attempt).await
 }
 
-/// Folds the leading IDs of `ids` that fit in one transaction, at most `max`. Also returns the number of IDs that it
-/// attempted.
-async fn fold_some(volume: &Volume, ino: InodeNo, ids: &[QuotaId], max: usize) -> (usize, Result<(), FsError>) {
+/// Folds the leading IDs of `ids` that fit in one transaction. Also returns the number of IDs that it attempted.
+async fn fold_some(volume: &Volume, ino: InodeNo, ids: &[QuotaId]) -> (usize, Result<(), FsError>) {
     let mut taken = 0;
     let result = async {
         // Load the accounts first, because loading takes the quota glock.
-        let _account_refs = load::acquire(volume, ids.get(..max).unwrap_or(ids), true).await?;
+        let _account_refs = load::acquire(volume, ids, true).await?;
         let _lock = volume.glocks.lock(Name::QUOTAS, LockMode::Exclusive).await?;
         let mut stage = Stage::new(volume, ino);
         let mut dinode = volume.dinode(ino).await?;
         dinode.flags |= flags::JDATA;
-        for id in ids.iter().take(max) {
+        for id in ids {
             taken += 1;
             load::refresh(volume, *id).await?;
             let known = volume.quotas.accounts.lock().record(*id);
@@ -95,7 +93,7 @@ async fn fold_some(volume: &Volume, ino: InodeNo, ids: &[QuotaId], max: usize) -
             let least = if volume.glocks.is_shared() { i64::MIN } else { 0 };
             let value_blocks = old.value_blocks.saturating_add(change).max(least);
             let record = QuotaRecord { value_blocks, ..old };
-            file::write_one(&mut stage, &mut dinode, *id, &record).await?;
+            file::write(&mut stage, &mut dinode, *id, &record, &[]).await?;
             stage.set_quota(*id, change.saturating_neg(), record);
             if stage.log_blocks() > LOG_BLOCKS_MAX {
                 break;

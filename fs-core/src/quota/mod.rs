@@ -47,6 +47,7 @@ pub(crate) use record::QuotaRecord;
 pub(crate) use state::Quotas;
 
 use crate::error::FsError;
+use crate::format::dinode::flags;
 use crate::glock::service::{Mode as LockMode, Name};
 use crate::stage::Stage;
 pub use crate::types::quota::{QuotaId, QuotaKind, QuotaMode};
@@ -83,8 +84,7 @@ pub(crate) async fn account(volume: &Volume, id: QuotaId, waits: bool) -> Result
 ///
 /// # Errors
 /// `Unsupported` without a quota file; read errors.
-pub(crate) async fn next(volume: &Volume, from: QuotaId) -> Result<Option<Quota>, FsError> {
-    let mut from = from;
+pub(crate) async fn next(volume: &Volume, mut from: QuotaId) -> Result<Option<Quota>, FsError> {
     loop {
         let recorded = {
             let _lock = volume.glocks.lock(Name::QUOTAS, LockMode::Shared).await?;
@@ -93,13 +93,7 @@ pub(crate) async fn next(volume: &Volume, from: QuotaId) -> Result<Option<Quota>
             file::next(&volume.blocks(ino), &dinode, from, volume.disk.block_count()).await?
         };
         let pending = volume.quotas.accounts.lock().next_changed(from);
-        let first = match (recorded, pending) {
-            (Some(recorded), Some(pending)) => recorded.min(pending),
-            (recorded, pending) => match recorded.or(pending) {
-                Some(first) => first,
-                None => return Ok(None),
-            },
-        };
+        let Some(first) = recorded.into_iter().chain(pending).min() else { return Ok(None) };
         if first.is_directory() {
             from = QuotaId::group(crate::types::quota::DIRECTORY_IDS.end);
             continue;
@@ -119,7 +113,7 @@ pub(crate) async fn next(volume: &Volume, from: QuotaId) -> Result<Option<Quota>
 pub(crate) async fn recorded_limits(volume: &Volume, records_max: usize) -> Result<Vec<Quota>, FsError> {
     /// The glock is released after this many records, so that a peer's update need not wait for the whole scan.
     const BATCH: usize = 256;
-    let first = match (volume.quotas.mode().accounts(), directory::is_used(volume).await?) {
+    let first = match (volume.quotas.mode.accounts(), directory::is_used(volume).await?) {
         (true, _) => QuotaId::user(0),
         (false, true) => QuotaId::group(crate::types::quota::DIRECTORY_IDS.start),
         (false, false) => return Ok(Vec::new()),
@@ -137,7 +131,7 @@ pub(crate) async fn recorded_limits(volume: &Volume, records_max: usize) -> Resu
                 return Ok(found);
             };
             index = file::index_of(id) + 1;
-            if limit_blocks > 0 && (id.is_directory() || volume.quotas.mode().accounts()) {
+            if limit_blocks > 0 && (id.is_directory() || volume.quotas.mode.accounts()) {
                 let pending = volume.quotas.accounts.lock().record(id).map_or(0, |(_, change)| change);
                 let used_blocks = value_blocks.saturating_add(pending).try_into().unwrap_or(0);
                 found.push(Quota { id, limit_blocks, warn_blocks, used_blocks });
@@ -165,7 +159,7 @@ pub async fn set(volume: &Volume, id: QuotaId, change: &SetQuota) -> Result<Quot
     };
     signed(change.limit_blocks)?;
     signed(change.warn_blocks)?;
-    if change.used_blocks.is_some() && !volume.quotas.mode().accounts() {
+    if change.used_blocks.is_some() && !volume.quotas.mode.accounts() {
         // This mount has not read the change files, whose changes would be added to the new usage later.
         return Err(FsError::Unsupported("setting quota usage on a mount with quota=off"));
     }
@@ -184,7 +178,10 @@ pub async fn set(volume: &Volume, id: QuotaId, change: &SetQuota) -> Result<Quot
             // A later fold adds the pending change.
             value_blocks: used.map_or(old.value_blocks, |used| used.saturating_sub(pending)),
         };
-        file::write(&mut stage, ino, &[(id, record)]).await?;
+        let mut dinode = volume.dinode(ino).await?;
+        dinode.flags |= flags::JDATA;
+        file::write(&mut stage, &mut dinode, id, &record, &[]).await?;
+        stage.write_dinode(&dinode).await?;
         stage.set_quota(id, 0, record);
         stage.commit().await?;
     }

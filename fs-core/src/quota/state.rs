@@ -25,7 +25,7 @@ const GLOCK_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The quotas of a mounted volume.
 pub struct Quotas {
-    pub(super) mode: QuotaMode,
+    pub(crate) mode: QuotaMode,
     /// The quota file; `None` on a corrupt volume, which can be mounted without quotas.
     pub(crate) file: Option<InodeNo>,
     pub(super) change_file: InodeNo,
@@ -59,12 +59,6 @@ impl Quotas {
     /// Whether this mount keeps the account of `id`.
     pub(super) const fn keeps(&self, id: QuotaId) -> bool {
         self.mode.accounts() || id.is_directory()
-    }
-
-    /// The quota mode of the mount.
-    #[must_use]
-    pub(crate) const fn mode(&self) -> QuotaMode {
-        self.mode
     }
 
     /// Whether `ino` is the quota file.

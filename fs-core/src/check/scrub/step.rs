@@ -71,7 +71,7 @@ impl<'a> Stepper<'a> {
         if pause >= PAUSE_MIN {
             unless_interrupted(env.sleep(pause)).await?;
         }
-        unless_interrupted(glocks.wait_for_send_backlog()).await?;
+        unless_interrupted(glocks.service.wait_for_send_backlog()).await?;
         disk.health.check().and_then(|()| check_interrupt())
     }
 

@@ -90,7 +90,7 @@ impl Fs {
             return self.own_receipt(id).await.map(Some);
         }
         let (glocks, name) = (&self.volume.glocks, Name::journal(jid));
-        let channel = glocks.calls().ok_or(FsError::Withdrawn)?;
+        let channel = glocks.service.calls().ok_or(FsError::Withdrawn)?;
         if let Some(session) = unless_interrupted(channel.holder(name)).await? {
             return Ok(match self.ask(session, name, &Request::Receipt { jid, id }).await? {
                 Reply::Done(outcome) => Some(Finding::Applied(outcome)),

@@ -44,7 +44,7 @@ impl Fs {
 
     async fn request_delegation(&self, dir: InodeNo) -> Result<Option<Attr>, FsError> {
         let (glocks, query) = (&self.volume.glocks, Query::Delegate);
-        let Some((channel, server)) = glocks.calls().zip(glocks.routes.server(dir)) else { return Ok(None) };
+        let Some((channel, server)) = glocks.service.calls().zip(glocks.routes.server(dir)) else { return Ok(None) };
         if self.admit(&[dir], Access::Read, &query).await?.is_none() {
             return Ok(None);
         }

@@ -68,7 +68,7 @@ impl Fs {
             let _wait = glocks.begin_wait(Name::inode(*ino));
             // This waits for a demotion in progress, after which a local operation would request the glock again.
             if glocks.lock_uncommitted_if_granted(Name::inode(*ino)).await?.is_none() {
-                if !glocks.is_lease_valid() || glocks.is_cut_off() {
+                if !glocks.service.is_lease_valid() || glocks.service.is_cut_off() {
                     return not_shipped(*ino, call, "no lease, or cut off from peers");
                 }
                 if glocks.is_change_announced(Name::inode(*ino)) {
@@ -86,7 +86,7 @@ impl Fs {
 
     /// Sends a request that may be repeated or abandoned. Without a reply, the result is `Moved`.
     pub(super) async fn ask(&self, session: Session, name: Name, request: &Request<'_>) -> Result<Reply, FsError> {
-        let Some(channel) = self.volume.glocks.calls() else { return Ok(Reply::Refused) };
+        let Some(channel) = self.volume.glocks.service.calls() else { return Ok(Reply::Refused) };
         trace_call(session, name, request);
         let _timer = self.volume.glocks.contention().shipped_call(name);
         let reply = match unless_interrupted(channel.call(session, name, &request.encode())).await? {
@@ -105,7 +105,7 @@ impl Fs {
         call: impl Fn(Server) -> F,
     ) -> Result<Option<(Reply, Server)>, FsError> {
         let (glocks, name) = (&self.volume.glocks, Name::inode(ino));
-        let Some(channel) = glocks.calls() else { return Ok(None) };
+        let Some(channel) = glocks.service.calls() else { return Ok(None) };
         let _wait = glocks.begin_wait(name);
         for _ in 0..ATTEMPTS_MAX {
             let reply = match glocks.routes.server(ino) {
@@ -227,7 +227,7 @@ impl Fs {
         caller: Caller,
         slot: usize,
     ) -> Result<Reply, FsError> {
-        let Some(channel) = self.volume.glocks.calls() else { return Ok(Reply::Refused) };
+        let Some(channel) = self.volume.glocks.service.calls() else { return Ok(Reply::Refused) };
         let id =
             CallId::new(slot, server.session.own, channel.epoch(), self.shipping.calls.fetch_add(1, Ordering::Relaxed));
         let data = if let Change::Write { data, .. } = change { data } else { &[] };

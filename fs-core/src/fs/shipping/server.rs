@@ -37,7 +37,7 @@ const LOCK_TIMEOUT: Duration = Duration::from_secs(1);
 impl Fs {
     /// Serves calls until it is dropped.
     pub(in crate::fs) async fn serve_calls(&self) {
-        let Some(channel) = self.volume.glocks.calls() else { return };
+        let Some(channel) = self.volume.glocks.service.calls() else { return };
         let calls = futures_util::stream::repeat(()).then(|()| channel.next_call());
         let serve = |call: Box<dyn IncomingCall>| {
             Box::pin(async move {
@@ -60,7 +60,7 @@ impl Fs {
         let (volume, glocks) = (&self.volume, &self.volume.glocks);
         // A freeze and an unmount wait for the permit.
         let Some(_permit) = volume.gate.try_pass() else { return refuse("the volume is frozen") };
-        if *self.stopped.borrow() || !glocks.is_lease_valid() {
+        if *self.stopped.borrow() || !glocks.service.is_lease_valid() {
             return refuse("the node is stopping or has no lease");
         }
         let Some(request) = Request::decode(call.request()) else { return refuse("unknown request") };
@@ -80,7 +80,7 @@ impl Fs {
         if matches!(result, Err(FsError::Device(_))) {
             self.handle_error(&result);
         }
-        let is_valid = self.volume.glocks.is_lease_valid() && self.volume.disk.health.check().is_ok();
+        let is_valid = self.volume.glocks.service.is_lease_valid() && self.volume.disk.health.check().is_ok();
         match result {
             Ok(reply) if is_valid => reply,
             Ok(_) => refuse("the node has withdrawn or has no lease"),

@@ -38,7 +38,7 @@ impl ClusterWatch {
 
     /// Begins the watch without inodes, on the present members.
     pub(super) async fn begin(&self, fs: &Fs) {
-        *self.members.lock() = fs.volume.glocks.calls().and_then(|channel| channel.members());
+        *self.members.lock() = fs.volume.glocks.service.calls().and_then(|channel| channel.members());
         self.send(fs, &Request::Begin).await;
     }
 
@@ -72,7 +72,7 @@ impl ClusterWatch {
         };
         let have_replied = join_all(nodes().map(exchange)).await.iter().all(Option::is_some);
         // A new member gets no glock before this node has entered its epoch.
-        if !have_replied || fs.volume.glocks.calls().is_none_or(|channel| channel.epoch() != members.epoch) {
+        if !have_replied || fs.volume.glocks.service.calls().is_none_or(|channel| channel.epoch() != members.epoch) {
             *self.members.lock() = None;
             join_all(nodes().map(|peer| self.send_to(fs, peer, &Request::End))).await;
         }
@@ -83,7 +83,7 @@ impl ClusterWatch {
         let Some(peer) = peer else {
             return fs.unless_unmounting(fs.execute_watch_request(self.id.get(), request)).await?.ok();
         };
-        let (channel, request) = (fs.volume.glocks.calls()?, request.encode(self.id.get()));
+        let (channel, request) = (fs.volume.glocks.service.calls()?, request.encode(self.id.get()));
         for _ in 0..ATTEMPTS_MAX {
             match fs.unless_unmounting(channel.call(peer, Name::inode(self.id), &request)).await? {
                 Delivery::Reply(bytes) if bytes.is_empty() => fs.volume.env.sleep(RETRY_DELAY).await,

@@ -79,7 +79,7 @@ pub(crate) async fn correct_format(volume: &Volume) -> Result<(), FsError> {
         if !exist {
             volume.journal.sync().await?;
         }
-        volume.glocks.require_directory_quotas(exist).await
+        volume.glocks.service.require_directory_quotas(exist).await
     };
     corrected.await.inspect_err(|_| is_due.store(true, Ordering::Release))
 }

@@ -144,7 +144,7 @@ async fn create(volume: &Volume, top: InodeNo, change: &SetQuota) -> Result<(), 
         volume.journal.sync().await?;
         certificate::certify(&**volume.disk.device()).await?;
     }
-    volume.glocks.require_directory_quotas(true).await?;
+    volume.glocks.service.require_directory_quotas(true).await?;
 
     let _rename = volume.glocks.lock(Name::RENAME, Mode::Exclusive).await?;
     if lineage(volume, top).await?.1.is_some() {
