@@ -377,20 +377,12 @@ impl Disk {
         discarded.map_err(|error| FsError::DiscardFailed(Arc::new(error)))
     }
 
-    /// Writes blocks in place, adjacent ones in one transfer. `blocks` is sorted by address.
+    /// Writes blocks in place, adjacent ones in one transfer. `blocks` is sorted by address. At most `depth` writes are
+    /// in flight.
     ///
     /// # Errors
     /// `Device`, `Withdrawn`. Any subset may have been written then, but no write is still in flight.
-    pub(crate) async fn write_sorted(&self, blocks: &[(BlockAddr, BlockImage)]) -> Result<(), FsError> {
-        self.write_sorted_within(blocks, WRITES_MAX).await
-    }
-
-    /// As [`Disk::write_sorted`], with at most `depth` writes in flight.
-    pub(crate) async fn write_sorted_within(
-        &self,
-        blocks: &[(BlockAddr, BlockImage)],
-        depth: usize,
-    ) -> Result<(), FsError> {
+    pub(crate) async fn write_sorted(&self, blocks: &[(BlockAddr, BlockImage)], depth: usize) -> Result<(), FsError> {
         let mut transfers = futures_util::stream::FuturesUnordered::new();
         let limit = (TRANSFER_BYTES_MAX / self.block_size.bytes()).max(1);
         let mut rest = blocks;

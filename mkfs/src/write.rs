@@ -303,7 +303,7 @@ impl Writer<'_> {
             let mut header = NewHeader::clean(jid, jinode, u32::try_from(index).unwrap_or(u32::MAX), addr.0, time);
             header.sequence = (first_sequence + index) % plan.journal_blocks;
             header.flags |= log::flags::USERSPACE;
-            log::write_header(block, &header);
+            log::write_header(block, &header, true);
         })
         .await?;
         let range = RawInumRange { start: 0.into(), length: 0.into() };

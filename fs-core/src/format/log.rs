@@ -312,18 +312,9 @@ impl NewHeader {
     }
 }
 
-/// Fills `block` with a log header and its stamp.
-pub fn write_header(block: &mut [u8], new: &NewHeader) {
-    fill_header(block, new, true);
-}
-
-/// As [`write_header`], but without the stamp, because a node that writes no block checksums must not declare them
-/// valid. The writer field is still filled in.
-pub fn write_header_unstamped(block: &mut [u8], new: &NewHeader) {
-    fill_header(block, new, false);
-}
-
-fn fill_header(block: &mut [u8], new: &NewHeader, stamped: bool) {
+/// Fills `block` with a log header. A node that writes no block checksums must not declare them valid, so its headers
+/// are not `stamped`. The writer field is filled in either way.
+pub fn write_header(block: &mut [u8], new: &NewHeader, stamped: bool) {
     block.fill(0);
     let mut meta = RawMetaHeader::new(BlockKind::LOG_HEADER);
     meta.jid = new.jid.into();
@@ -414,7 +405,7 @@ mod tests {
             writer: Writer { slot: 5, generation: 6 },
         };
         let mut block = vec![0xff; 1024];
-        write_header(&mut block, &new);
+        write_header(&mut block, &new, true);
         let parsed = parse_header(&block, 5).unwrap();
         assert!(parsed.stamped && parsed.sequence == 77 && parsed.local.free == -4);
         assert_eq!(parsed.writer, new.writer);
@@ -424,7 +415,7 @@ mod tests {
             torn[byte] ^= 1;
             assert!(parse_header(&torn, 5).is_none(), "byte {byte}");
         }
-        write_header_unstamped(&mut block, &new);
+        write_header(&mut block, &new, false);
         assert!(parse_header(&block, 5).is_some_and(|header| !header.stamped && header.writer == new.writer));
     }
 }

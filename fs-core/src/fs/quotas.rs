@@ -13,9 +13,9 @@ impl Fs {
     /// The limits and usage of a user or group.
     ///
     /// # Errors
-    /// As [`quota::get`].
+    /// As [`quota::account`].
     pub fn quota(&self, id: QuotaId) -> OpFuture<'_, Quota> {
-        Box::pin(async move { self.checked(quota::get(&self.volume, id).await).await })
+        Box::pin(async move { self.checked(quota::account(&self.volume, id, true).await).await })
     }
 
     /// The first quota of the same kind from `from` on that has usage or a limit.

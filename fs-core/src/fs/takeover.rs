@@ -15,9 +15,9 @@ impl Fs {
     /// # Errors
     /// `Stale` if that inode is gone; read errors.
     pub fn reopen(&self, ino: InodeNo, generation: u64, orphan: Orphan) -> OpFuture<'_, Attr> {
-        Box::pin(
-            async move { self.checked_reference(handle::reopen(&self.volume, ino, generation, orphan).await).await },
-        )
+        Box::pin(async move {
+            self.checked_reference(handle::find(&self.volume, ino, Some(generation), orphan).await).await
+        })
     }
 
     /// Records that an earlier mount has reached `ino` by `path` from `dir`, for [`Fs::path_of_lock`].

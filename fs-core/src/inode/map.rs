@@ -54,11 +54,7 @@ pub(crate) async fn unstuff(stage: &mut Stage<'_>, dinode: &mut Dinode) -> Resul
         let content = old.get(dinode::HEADER_BYTES..dinode::HEADER_BYTES + size).unwrap_or_default();
         let mut image: BlockImage = std::iter::repeat_n(0, block_size.bytes()).collect();
         Arc::make_mut(&mut image)[..content.len()].copy_from_slice(content);
-        if dinode.is_journaled() {
-            stage.create_jdata(addr, image);
-        } else {
-            stage.put_data(addr, image, true);
-        }
+        super::content::put(stage, dinode, addr, image, true);
         let block = stage.edit(dinode.ino.addr(), BlockKind::DINODE).await?;
         clear_array(block);
         indirect::set_pointer(block, FIRST_IN_DINODE, 0, Some(addr));

@@ -133,7 +133,7 @@ impl Journal {
         if mutant!(CheckpointForgetsBlock) {
             blocks.pop();
         }
-        self.disk.write_sorted_within(&blocks, depth).await?;
+        self.disk.write_sorted(&blocks, depth).await?;
         let mut state = self.state.lock();
         let state = &mut *state;
         for (addr, flush) in &flushes {

@@ -318,7 +318,7 @@ impl Journal {
                 }
             }
         }
-        if early.is_empty() { Ok(()) } else { self.disk.write_sorted(&early).await }
+        if early.is_empty() { Ok(()) } else { self.disk.write_sorted(&early, WRITES_MAX).await }
     }
 
     async fn write_header(&self, sealed: &SealedRecord) -> Result<(), FsError> {
@@ -333,24 +333,21 @@ impl Journal {
             (false, _) => log::flags::FLUSH_NORMAL,
         };
         let mut block = IoBuf::zeroed(self.block_size().bytes());
-        let write = if self.disk.checksums() { log::write_header } else { log::write_header_unstamped };
-        write(
-            &mut block,
-            &NewHeader {
-                jid: self.map.jid(),
-                sequence: sealed.sequence,
-                flags,
-                tail: sealed.tail,
-                blkno: position,
-                addr: addr.0,
-                time: self.env.now(),
-                jinode: self.map.inode().get(),
-                statfs_addr: self.statfs_change.get(),
-                quota_addr: self.quota_change.get(),
-                local: sealed.local,
-                writer: *self.writer.lock(),
-            },
-        );
+        let header = NewHeader {
+            jid: self.map.jid(),
+            sequence: sealed.sequence,
+            flags,
+            tail: sealed.tail,
+            blkno: position,
+            addr: addr.0,
+            time: self.env.now(),
+            jinode: self.map.inode().get(),
+            statfs_addr: self.statfs_change.get(),
+            quota_addr: self.quota_change.get(),
+            local: sealed.local,
+            writer: *self.writer.lock(),
+        };
+        log::write_header(&mut block, &header, self.disk.checksums());
         sealed.orphans.write_to(&mut block);
         let began = self.env.monotonic();
         if mutant!(HeaderNotDurable) {

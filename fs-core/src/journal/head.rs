@@ -258,7 +258,7 @@ mod tests {
             quota_addr: 0,
             local: StatfsDelta::default(),
         };
-        log::write_header(&mut block, &new);
+        log::write_header(&mut block, &new, true);
         block
     }
 

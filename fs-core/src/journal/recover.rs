@@ -184,11 +184,7 @@ impl Recovery<'_> {
     async fn write_header(&self, header: &NewHeader, orphans: &OrphanGroups, head: &Head) -> Result<(), FsError> {
         let size = self.journal.block_size();
         let mut block = IoBuf::zeroed(size.bytes());
-        if self.checksums_hold || head.header.stamped {
-            log::write_header(&mut block, header);
-        } else {
-            log::write_header_unstamped(&mut block, header);
-        }
+        log::write_header(&mut block, header, self.checksums_hold || head.header.stamped);
         orphans.write_to(&mut block);
         self.device.write(header.addr << size.shift(), block, Durability::Durable).await?;
         self.device.flush().await?;

@@ -91,7 +91,7 @@ impl Volume {
             quota_addr: 0,
             local: StatfsDelta { total: 0, free: -3, dinodes: 2 },
         };
-        log::write_header(&mut block, &new);
+        log::write_header(&mut block, &new, true);
         self.put(position, &block).await;
     }
 

@@ -196,7 +196,7 @@ impl Journal {
         if batch.blocks.is_empty() {
             return Ok(());
         }
-        self.disk.write_sorted_within(&batch.blocks, depth).await?;
+        self.disk.write_sorted(&batch.blocks, depth).await?;
         // Count the write first: a sync that finds a block clean must see that it may still need a device flush.
         self.data_written.fetch_add(1, Ordering::AcqRel);
         let mut state = self.state.lock();

@@ -18,7 +18,7 @@ pub(crate) async fn by_number(volume: &Volume, ino: InodeNo) -> Result<Attr, FsE
     find(volume, ino, None, Orphan::Stale).await
 }
 
-/// How `reopen` treats an inode that is unlinked and still allocated.
+/// How `Fs::reopen` treats an inode that is unlinked and still allocated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Orphan {
     /// As gone.
@@ -29,15 +29,13 @@ pub enum Orphan {
     Linkable,
 }
 
-/// As [`by_number`], for one generation only.
-///
-/// # Errors
-/// As [`by_number`].
-pub(crate) async fn reopen(volume: &Volume, ino: InodeNo, generation: u64, orphan: Orphan) -> Result<Attr, FsError> {
-    find(volume, ino, Some(generation), orphan).await
-}
-
-async fn find(volume: &Volume, ino: InodeNo, generation: Option<u64>, orphan: Orphan) -> Result<Attr, FsError> {
+/// As [`by_number`], for one `generation` only if that is given.
+pub(crate) async fn find(
+    volume: &Volume,
+    ino: InodeNo,
+    generation: Option<u64>,
+    orphan: Orphan,
+) -> Result<Attr, FsError> {
     // Checked before locking, so that an invalid number creates no glock.
     check_in_use(volume, ino, orphan).await?;
     let _guard = volume.glocks.lock(Name::inode(ino), Mode::Shared).await?;

@@ -188,7 +188,6 @@ impl NewSystemFiles<'_> {
 async fn write_headers(volume: &Volume, journal: InodeNo, jid: u32, extent: &Extent) -> Result<(), FsError> {
     let start = extent.addr.ok_or(FsError::Bug("a new journal has a hole"))?;
     volume.rgrps.check_data(start, extent.count)?;
-    let write = if volume.disk.checksums() { log::write_header } else { log::write_header_unstamped };
     let write_from = |done: u64| async move {
         let count = (extent.count - done).min(WRITE_BLOCKS_MAX);
         let block_bytes = volume.block_size().bytes();
@@ -196,10 +195,8 @@ async fn write_headers(volume: &Volume, journal: InodeNo, jid: u32, extent: &Ext
         for (index, block) in (done..).zip(image.chunks_exact_mut(block_bytes)) {
             let blkno = u32::try_from(extent.first + index).map_err(|_| FsError::TooLarge)?;
             let header = NewHeader::clean(jid, journal.get(), blkno, start.0 + index, volume.env.now());
-            write(
-                block,
-                &NewHeader { sequence: if blkno == 0 { volume.journal.blocks() } else { blkno }.into(), ..header },
-            );
+            let sequence = if blkno == 0 { volume.journal.blocks() } else { blkno }.into();
+            log::write_header(block, &NewHeader { sequence, ..header }, volume.disk.checksums());
         }
         volume.disk.write(BlockAddr(start.0 + done), image, Durability::Cached).await?;
         volume.disk.note_staged_write();

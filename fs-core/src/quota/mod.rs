@@ -64,16 +64,11 @@ pub struct SetQuota {
     pub used_blocks: Option<u64>,
 }
 
-/// The limits and usage of `id`.
+/// The limits and usage of `id`. Without `waits`, returns `Contended` instead of waiting for another node.
 ///
 /// # Errors
 /// `Unsupported` without a quota file; read errors.
-pub async fn get(volume: &Volume, id: QuotaId) -> Result<Quota, FsError> {
-    account(volume, id, true).await
-}
-
-/// As [`get`]. Without `waits`, returns `Contended` instead of waiting for another node.
-pub(crate) async fn account(volume: &Volume, id: QuotaId, waits: bool) -> Result<Quota, FsError> {
+pub async fn account(volume: &Volume, id: QuotaId, waits: bool) -> Result<Quota, FsError> {
     let account_refs = load::acquire(volume, &[id], waits).await?;
     let quota = volume.quotas.accounts.lock().quota(id);
     drop(account_refs);
@@ -98,7 +93,7 @@ pub(crate) async fn next(volume: &Volume, mut from: QuotaId) -> Result<Option<Qu
             from = QuotaId::group(crate::types::quota::DIRECTORY_IDS.end);
             continue;
         }
-        let quota = get(volume, first).await?;
+        let quota = account(volume, first, true).await?;
         // The pending change may cancel the recorded usage.
         if (quota.limit_blocks, quota.warn_blocks, quota.used_blocks) != (0, 0, 0) {
             return Ok(Some(quota));

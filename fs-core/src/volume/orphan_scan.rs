@@ -75,8 +75,7 @@ impl OrphanScan {
             let clean = NewHeader::clean(0, journal.inode().get(), position, addr.0, volume.env.now());
             let header = NewHeader { sequence: end.sequence.wrapping_add(1), tail: 0, ..clean };
             let mut block = IoBuf::zeroed(volume.block_size().bytes());
-            let write = if volume.disk.checksums() { log::write_header } else { log::write_header_unstamped };
-            write(&mut block, &header);
+            log::write_header(&mut block, &header, volume.disk.checksums());
             volume.disk.write(addr, block, Durability::Durable).await?;
             lock.demote(Mode::Unlocked);
         }

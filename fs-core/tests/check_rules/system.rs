@@ -62,7 +62,7 @@ fn put_header(lab: &Lab, disk: &ForkDisk, position: usize, sequence: u64, tail: 
         quota_addr: 0,
         local: StatfsDelta::default(),
     };
-    log::write_header(&mut block, &new);
+    log::write_header(&mut block, &new, true);
     disk.poke(addr << lab.size.shift(), &block);
 }
 

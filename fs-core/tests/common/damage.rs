@@ -343,11 +343,7 @@ pub(crate) fn seal(addr: u64, block: &mut [u8]) {
                 dinodes: raw.local_dinodes.get(),
             },
         };
-        if stamped {
-            log::write_header(block, &new)
-        } else {
-            log::write_header_unstamped(block, &new)
-        }
+        log::write_header(block, &new, stamped);
         return;
     }
     let (jid, version) = (header.jid.get(), header.version.get());

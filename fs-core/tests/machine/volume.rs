@@ -91,7 +91,7 @@ async fn rotate(disk: &Disk, size: BlockSize, before_end: u64, journal_blocks: O
             local: StatfsDelta::default(),
         };
         let mut block = IoBuf::zeroed(size.bytes());
-        log::write_header(&mut block, &header);
+        log::write_header(&mut block, &header, true);
         disk.write(addr.0 << size.shift(), block, Durability::Cached).await.unwrap();
     }
 }

@@ -308,7 +308,7 @@ fn last_header(disk: &ForkDisk, jid: u32) -> RawLogHeader {
 }
 
 /// Appends another header with `flags` to a clean journal.
-fn close_again(disk: &ForkDisk, jid: u32, flags: u32, write: fn(&mut [u8], &NewHeader)) {
+fn close_again(disk: &ForkDisk, jid: u32, flags: u32, stamped: bool) {
     let head = last_header(disk, jid);
     // The journals are contiguous here.
     let blkno = (head.blkno.get() + 1) % ((8 << 20) / size().bytes_u32());
@@ -327,7 +327,7 @@ fn close_again(disk: &ForkDisk, jid: u32, flags: u32, write: fn(&mut [u8], &NewH
         quota_addr: 0,
         local: StatfsDelta::default(),
     };
-    write(&mut block, &closed);
+    log::write_header(&mut block, &closed, stamped);
     disk.poke(closed.addr << size().shift(), &block);
 }
 
@@ -339,7 +339,7 @@ fn orphan_scan_after_a_recovery_runs_once() {
         for jid in [0, 1] {
             let head = last_header(&disk, jid);
             assert!(head.flags.get() & log::flags::UNMOUNT != 0);
-            close_again(&disk, jid, recovered, log::write_header);
+            close_again(&disk, jid, recovered, true);
             assert_eq!(last_header(&disk, jid).flags.get(), recovered);
         }
         mount(disk.clone(), CACHE_BYTES, true).await.unwrap().unmount().await.unwrap();
@@ -361,7 +361,7 @@ fn a_read_only_mount_leaves_the_marker_where_another_implementation_has_written(
         let disk = Arc::new(new_volume(Maker::Lunfs, size()).await);
         mount(disk.clone(), CACHE_BYTES, false).await.unwrap().unmount().await.unwrap();
         // Another implementation, which does not stamp its log headers, has closed the journal last.
-        close_again(&disk, 0, log::flags::UNMOUNT, log::write_header_unstamped);
+        close_again(&disk, 0, log::flags::UNMOUNT, false);
 
         let marker = || {
             let mut bytes = vec![0; marker::SIZE_BYTES];

@@ -109,7 +109,7 @@ impl Nodes {
 async fn a_survivor_counts_the_quota_usage_of_a_failed_node_once() {
     let _step = Step::new("quota changes of a failed node".to_owned());
     let nodes = Nodes::new().await;
-    let used = async |node: &Volume| quota::get(node, QuotaId::user(7)).await.unwrap().used_blocks;
+    let used = async |node: &Volume| quota::account(node, QuotaId::user(7), true).await.unwrap().used_blocks;
     // As the first node, it caches all change files.
     let survivor = nodes.join(1, false).await;
     nodes.fail_one().await;

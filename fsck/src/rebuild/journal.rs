@@ -92,12 +92,11 @@ fn allocate(pass: &mut Pass<'_>, wanted: u64) -> Result<Extents> {
 
 /// Fills the journal with clean log headers, as mkfs does.
 fn initialize(pass: &Pass<'_>, jid: u32, inode: &Inode, data: &Extents) -> Result<()> {
-    let write_header = if pass.disk.checksums { log::write_header } else { log::write_header_unstamped };
     let mut block = pass.disk.zeroes();
     for (blkno, addr) in (0..).zip(data.addrs()) {
         let mut header = NewHeader::clean(jid, inode.addr(), blkno, addr, pass.now);
         header.flags |= log::flags::USERSPACE;
-        write_header(&mut block, &header);
+        log::write_header(&mut block, &header, pass.disk.checksums);
         pass.disk.write(addr, &block);
         pass.disk.proceed()?;
     }

@@ -84,7 +84,7 @@ impl Fs {
                 Err(error) => return Err(error),
             }
         }
-        let attr = handle::reopen(&self.volume, ino, formal, Orphan::Open).await?;
+        let attr = handle::find(&self.volume, ino, Some(formal), Orphan::Open).await?;
         self.volume.note_entry(ino, dir, name);
         Ok(attr)
     }

@@ -65,7 +65,7 @@ async fn open_top<'v>(
     entry: &DirectoryQuotaEntry,
 ) -> Result<Option<(InodeNo, RefGuard<'v>)>, FsError> {
     let Some(top) = InodeNo::new(entry.top.get()) else { return Ok(None) };
-    match retry(volume, || handle::reopen(volume, top, entry.generation.get(), Orphan::Stale)).await {
+    match retry(volume, || handle::find(volume, top, Some(entry.generation.get()), Orphan::Stale)).await {
         Ok(_) => Ok(Some((top, volume.refs.adopt(top)))),
         Err(FsError::Stale) => Ok(None),
         Err(error) => Err(error),
