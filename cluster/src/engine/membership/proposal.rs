@@ -303,7 +303,6 @@ impl Engine {
         for node in recovered {
             changed |= self.remove_recovered(&mut epoch, node);
         }
-
         let confirmed: Vec<(NodeId, FencingConfirmation)> =
             epoch.unfenced().filter_map(|node| Some((node, self.fencing.confirmation(node)?))).collect();
         for (node, confirmation) in confirmed {

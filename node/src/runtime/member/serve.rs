@@ -45,9 +45,8 @@ impl Member {
                 state.register_writes += u32::from(is_register);
                 self.spawn_request(async move |member| {
                     member.0.fencer.resumed().await;
-                    let result = member.write_area(offset, &bytes).await;
-                    let failed = result.inspect_err(|error| log_failure("write", error));
-                    let result = failed.map_err(|_| member.area_failed());
+                    let result =
+                        member.write_area(offset, &bytes).await.map_err(|error| member.area_failed("write", &error));
                     if is_register {
                         member.clock().spawn(member.clone().end_register_write(result.is_ok()));
                     }
@@ -57,8 +56,10 @@ impl Member {
             membership::Output::Read { token, pieces } => self.spawn_request(async move |member| {
                 member.0.fencer.resumed().await;
                 let result = member.0.area.read(&pieces).await;
-                let failed = result.inspect_err(|error| log_failure("read", error));
-                Some(membership::Input::Read { token, result: failed.map_err(|_| member.area_failed()) })
+                Some(membership::Input::Read {
+                    token,
+                    result: result.map_err(|error| member.area_failed("read", &error)),
+                })
             }),
             membership::Output::Send { .. } if self.0.fencer.is_hanging() => {}
             membership::Output::Send { to, message } => {
@@ -166,12 +167,12 @@ impl Member {
             let reads = ranges.into_iter().map(|range| member.0.area.read_range(range.start, range.end - range.start));
             let result: Result<Vec<Vec<u8>>, DeviceError> =
                 join_all(reads).await.into_iter().map(|read| read.map(|it| it.to_vec())).collect();
-            let failed = result.inspect_err(|error| log_failure("read", error));
-            Some(membership::Input::Read { token, result: failed.map_err(|_| member.area_failed()) })
+            Some(membership::Input::Read { token, result: result.map_err(|error| member.area_failed("read", &error)) })
         });
     }
 
-    fn area_failed(&self) -> membership::IoFailed {
+    fn area_failed(&self, action: &'static str, error: &DeviceError) -> membership::IoFailed {
+        log_failure(action, error);
         self.0.client.on_area_failure(self);
         membership::IoFailed
     }

@@ -206,6 +206,11 @@ pub(super) fn transport_node(node: dlm::NodeId) -> transport::identity::NodeId {
     transport::identity::NodeId { slot: node.slot, generation: u64::from(node.generation) }
 }
 
+/// The reverse of [`transport_node`]. `None` if the generation is out of range.
+fn lock_manager_node(node: transport::identity::NodeId) -> Option<dlm::NodeId> {
+    Some(dlm::NodeId { slot: node.slot, generation: node.generation.try_into().ok()? })
+}
+
 /// Receives the streams of the incarnation `node`.
 struct StreamReceiver {
     member: WeakMember,
@@ -214,8 +219,7 @@ struct StreamReceiver {
 
 impl StreamReceiver {
     fn note_connection(&self, peer: transport::identity::NodeId, is_up: bool) {
-        if let (Some(member), Ok(generation)) = (self.member.upgrade(), u32::try_from(peer.generation)) {
-            let peer = dlm::NodeId { slot: peer.slot, generation };
+        if let (Some(member), Some(peer)) = (self.member.upgrade(), lock_manager_node(peer)) {
             member.update(|state| {
                 if state.streams.is_current(self.node) {
                     state.streams.set_connected(peer, is_up, member.now());
@@ -228,10 +232,9 @@ impl StreamReceiver {
 impl mesh::Handler for StreamReceiver {
     fn message(&self, from: transport::identity::NodeId, message: &Bytes) -> Result<(), mesh::ProtocolViolation> {
         let Some(member) = self.member.upgrade() else { return Ok(()) };
-        let Ok(generation) = u32::try_from(from.generation) else {
+        let Some(from) = lock_manager_node(from) else {
             return Err(mesh::ProtocolViolation { why: "invalid generation number".to_owned() });
         };
-        let from = dlm::NodeId { slot: from.slot, generation };
         // Ignores a message to an earlier incarnation, and one that follows lost messages.
         let is_accepted = |state: &State| state.streams.is_current(self.node) && !state.streams.is_blamed(from);
         if !matches!(message.last(), Some(&(CALL | REPLY))) {
@@ -241,9 +244,9 @@ impl mesh::Handler for StreamReceiver {
                 }
             });
         } else if is_accepted(&member.0.state.lock())
-            && let Ok(generation) = u32::try_from(self.node.generation)
+            && let Some(own) = lock_manager_node(self.node)
         {
-            member.0.client.on_call(&member, dlm::NodeId { slot: self.node.slot, generation }, from, message);
+            member.0.client.on_call(&member, own, from, message);
         }
         let why = member.0.state.lock().streams.blamed.get(&from).cloned();
         why.map_or(Ok(()), |why| Err(mesh::ProtocolViolation { why }))
@@ -264,11 +267,11 @@ impl mesh::Handler for StreamReceiver {
             PeerEvent::Down { peer, reason } => {
                 tracing::debug!(node = %peer, %reason, "disconnected from peer");
                 self.note_connection(peer, false);
-                if let (Some(member), Ok(generation)) = (self.member.upgrade(), u32::try_from(peer.generation))
+                if let (Some(member), Some(peer)) = (self.member.upgrade(), lock_manager_node(peer))
                     && reason != Reason::Replaced
                 {
                     let mut state = member.0.state.lock();
-                    let breaks = state.streams.breaks.entry(dlm::NodeId { slot: peer.slot, generation }).or_default();
+                    let breaks = state.streams.breaks.entry(peer).or_default();
                     *breaks = [breaks[1], Some(member.now())];
                 }
             }
