@@ -6,13 +6,10 @@ use std::process::ExitCode;
 use block::OpenOptions;
 use clap::Args;
 
+use super::Run;
 use super::mkfs::dynamic_vhdx_warning;
-use super::{Command, Run};
 use crate::history;
 use crate::output::{Format, Printer};
-
-/// The entry of this command in `COMMANDS`.
-pub(crate) const COMMAND: Command = Command::new::<Adopt>("adopt");
 
 /// Convert a GFS2 volume so that several lunfs nodes can mount it
 ///

@@ -13,13 +13,10 @@ use inspect::{cluster_area, presence};
 use mounts::client::ResolvedSpec;
 use mounts::target;
 
+use super::Run;
 use super::status::show_faults;
-use super::{Command, Run};
 use crate::history;
 use crate::output::{Format, Printer, escape};
-
-/// The entry of this command in `COMMANDS`.
-pub(crate) const COMMAND: Command = Command::new::<Clear>("clear");
 
 /// Clear the recorded unreadable blocks and lost changes, and let this node accept changes again
 ///

@@ -6,10 +6,7 @@ use std::process::ExitCode;
 use clap::Args;
 use clap_complete::Shell;
 
-use super::{Command, Run};
-
-/// The entry of this command in `COMMANDS`.
-pub(crate) const COMMAND: Command = Command::new::<Completion>("completion");
+use super::Run;
 
 /// Print a shell completion script
 ///

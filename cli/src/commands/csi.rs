@@ -9,10 +9,7 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use csi::{agent, driver};
 
-use super::{Command, Run};
-
-/// The entry of this command in `COMMANDS`.
-pub(crate) const COMMAND: Command = Command::new::<Csi>("csi");
+use super::Run;
 
 /// Provide ReadWriteMany volumes to Kubernetes
 ///

@@ -10,12 +10,9 @@ use control::{Space, Volume};
 use mounts::client::Daemon;
 use serde_json::Value;
 
-use super::{Command, Run};
+use super::Run;
 use crate::concurrently::concurrently;
 use crate::output::{Format, Printer, Show, escape, human_bytes};
-
-/// The entry of this command in `COMMANDS`.
-pub(crate) const COMMAND: Command = Command::new::<Df>("df");
 
 /// How long a daemon may take to reply. It gives up on its peers and on the disk before that.
 const DAEMON_MAX: Duration = Duration::from_secs(9);

@@ -11,14 +11,11 @@ use monitor::Part;
 use mounts::client::ResolvedSpec;
 use node::error::one_line;
 
+use super::Run;
 use super::monitor::companion;
-use super::{Command, Run};
 use crate::host_volumes;
 use crate::output::{Format, Printer, escape};
 use crate::wrapping::fill;
-
-/// The entry of this command in `COMMANDS`.
-pub(crate) const COMMAND: Command = Command::new::<Doctor>("doctor");
 
 /// The printer indents a finding by up to two levels: below its volume, and below the word `findings`.
 const FINDINGS_INDENT: usize = 4;

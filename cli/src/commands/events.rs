@@ -13,11 +13,8 @@ use inspect::cluster_area;
 use inspect::text::date;
 use mounts::client::{Daemon, ResolvedSpec};
 
-use super::{Command, Run};
+use super::Run;
 use crate::output::{Format, Printer, escape};
-
-/// The entry of this command in `COMMANDS`.
-pub(crate) const COMMAND: Command = Command::new::<Events>("events");
 
 const FOLLOW_INTERVAL: Duration = Duration::from_secs(1);
 

@@ -8,12 +8,9 @@ use control::Command as Request;
 use daemon::server;
 use mounts::client::ResolvedSpec;
 
-use super::{Command, Run};
+use super::Run;
 use crate::history;
 use crate::output::{Format, Printer, escape};
-
-/// The entry of this command in `COMMANDS`.
-pub(crate) const COMMAND: Command = Command::new::<Evict>("evict");
 
 /// Confirm that a node that cannot be fenced is dead, so that recovery can proceed
 ///

@@ -16,12 +16,9 @@ use mounts::client::{Daemon, ResolvedSpec};
 use node::linux::fence::host_file::{self, HostFile};
 use node::linux::fence::methods;
 
-use super::{Command, Run};
+use super::Run;
 use crate::history;
 use crate::output::{Format, Printer, escape};
-
-/// The entry of this command in `COMMANDS`.
-pub(crate) const COMMAND: Command = Command::new::<Fence>("fence");
 
 /// Show, set or test how failed nodes are kept from writing to the disk
 ///

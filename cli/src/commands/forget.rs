@@ -15,13 +15,10 @@ use service::catalog::Service;
 use service::definition::Definition;
 use service::edit::Edit;
 
+use super::Run;
 use super::service::{client, report};
-use super::{Command, Run};
 use crate::history;
 use crate::output::{Format, Printer, escape};
-
-/// The entry of this command in `COMMANDS`.
-pub(crate) const COMMAND: Command = Command::new::<Forget>("forget");
 
 /// Drop an offline node from the status
 ///

@@ -9,11 +9,8 @@ use control::Command as Request;
 use mounts::client::Daemon;
 use rustix::io::Errno;
 
-use super::{Command, Run};
+use super::Run;
 use crate::history;
-
-/// The entry of this command in `COMMANDS`.
-pub(crate) const COMMAND: Command = Command::new::<Freeze>("freeze");
 
 /// Flush a volume to disk and block writes until 'lunfs thaw'
 ///

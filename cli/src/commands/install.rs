@@ -11,10 +11,7 @@ use anyhow::{Context, Result, bail};
 use clap::Args;
 use clap_complete::Shell;
 
-use super::{COMMANDS, Command, Run, completion, fsck, man};
-
-/// The entry of this command in `COMMANDS`.
-pub(crate) const COMMAND: Command = Command::new::<Install>("install");
+use super::{COMMANDS, Run, completion, fsck, man};
 
 /// Where mount(8), umount(8), mkfs(8) and fsck(8) look for their helpers, whatever the prefix is.
 const LINKS_IN: &str = "/sbin";

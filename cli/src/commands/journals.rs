@@ -11,13 +11,10 @@ use mounts::client::ResolvedSpec;
 use node::admin::capacity;
 use node::admin::offline::{Access, Offline};
 
-use super::{Command, Run};
+use super::Run;
 use crate::history;
 use crate::output::{Explained, Format, Printer, human_bytes};
 use crate::waiting::explain_waits;
-
-/// The entry of this command in `COMMANDS`.
-pub(crate) const COMMAND: Command = Command::new::<JournalsCommand>("journals");
 
 /// Show the number of journals, or add journals
 ///

@@ -12,12 +12,9 @@ use mounts::client::ResolvedSpec;
 use node::admin::offline::{Access, open_raw};
 use node::error::MountError;
 
-use super::{Command, Run};
+use super::Run;
 use crate::history;
 use crate::output::{Format, Printer, escape};
-
-/// The entry of this command in `COMMANDS`.
-pub(crate) const COMMAND: Command = Command::new::<KeyCommand>("key");
 
 /// Rotate the key with which the nodes authenticate each other
 ///

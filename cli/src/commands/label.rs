@@ -14,13 +14,10 @@ use fs_core::ops::label;
 use mounts::client::ResolvedSpec;
 use node::admin::offline::{Access, open_raw};
 
-use super::{Command, Run};
+use super::Run;
 use crate::history;
 use crate::output::{Format, Printer, escape};
 use crate::waiting::explain_waits;
-
-/// The entry of this command in `COMMANDS`.
-pub(crate) const COMMAND: Command = Command::new::<Label>("label");
 
 /// Show or change the label of a volume
 ///

@@ -16,12 +16,9 @@ use mounts::mountinfo::{self, FsId};
 use rustix::fs::{AtFlags, CWD, StatxFlags};
 use serde_json::{Value, json};
 
+use super::Run;
 use super::monitor::source;
-use super::{Command, Run};
 use crate::output::{Explained, Format, Printer, escape};
-
-/// The entry of this command in `COMMANDS`.
-pub(crate) const COMMAND: Command = Command::new::<LocksCommand>("locks");
 
 /// Show who holds and who waits for file locks, and the blocked requests of this node
 ///

@@ -7,11 +7,8 @@ use anyhow::ensure;
 use clap::{Args, ValueEnum};
 use fs_core::ops::label;
 
-use super::{Command, Run};
+use super::Run;
 use crate::output::{Format, Printer};
-
-/// The entry of this command in `COMMANDS`.
-pub(crate) const COMMAND: Command = Command::new::<Release>("release");
 
 /// Convert a volume so that kernel GFS2 can mount it
 ///

@@ -14,13 +14,10 @@ use mounts::client::{Daemon, ResolvedSpec};
 use mounts::fstab;
 use serde_json::Value;
 
-use super::{Command, Run};
+use super::Run;
 use crate::concurrently::concurrently;
 use crate::host_volumes;
 use crate::output::escape;
-
-/// The entry of this command in `COMMANDS`.
-pub(crate) const COMMAND: Command = Command::new::<Report>("report");
 
 /// How long one source may take. A report is needed most when something hangs.
 const SOURCE_MAX: Duration = Duration::from_secs(20);

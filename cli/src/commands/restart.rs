@@ -6,12 +6,9 @@ use std::process::ExitCode;
 use anyhow::{Context, anyhow};
 use clap::Args;
 
-use super::{Command, Run};
+use super::Run;
 use crate::history;
 use crate::output::{Format, Printer, escape};
-
-/// The entry of this command in `COMMANDS`.
-pub(crate) const COMMAND: Command = Command::new::<Restart>("restart");
 
 /// Replace the daemon of a mount with this program, without unmounting
 ///

@@ -18,12 +18,9 @@ use mounts::client::{ControlError, Daemon};
 use signal_hook::consts::{SIGINT, SIGTERM};
 use support::units::{duration, size};
 
-use super::{Command, Run};
+use super::Run;
 use crate::history;
 use crate::output::{Explained, Format, Printer, escape, human_bytes};
-
-/// The entry of this command in `COMMANDS`.
-pub(crate) const COMMAND: Command = Command::new::<Scrub>("scrub");
 
 /// The exit status for findings, as in btrfs-scrub(8).
 const FOUND: u8 = 3;

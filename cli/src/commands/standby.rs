@@ -8,21 +8,16 @@ use clap::Args;
 use mounts::client::Daemon;
 use service::edit::Edit;
 
+use super::Run;
 use super::service::{client, report, wait};
-use super::{Command, Run};
 use crate::output::{Format, Printer, escape};
-
-/// The entry of `standby` in `COMMANDS`.
-pub(crate) const COMMAND: Command = Command::new::<Standby>("standby");
-/// The entry of `unstandby` in `COMMANDS`.
-pub(crate) const UNDO_COMMAND: Command = Command::new::<Unstandby>("unstandby");
 
 /// Move all services off a node, and keep them off
 ///
 /// The node keeps the volume mounted. It stays in standby across reboots, until 'lunfs unstandby'. A service that no
 /// other node can run stops.
 #[derive(Debug, Args)]
-struct Standby {
+pub(crate) struct Standby {
     #[command(flatten)]
     target: Target,
     /// Accept a node that is neither mounted nor listed by a service
@@ -32,7 +27,7 @@ struct Standby {
 
 /// Let a node run services again after 'lunfs standby'
 #[derive(Debug, Args)]
-struct Unstandby {
+pub(crate) struct Unstandby {
     #[command(flatten)]
     target: Target,
 }

@@ -6,12 +6,9 @@ use std::process::ExitCode;
 use anyhow::Context;
 use clap::Args;
 
-use super::{Command, Run};
+use super::Run;
 use crate::output::{Format, Printer};
 use crate::waiting::explain_waits;
-
-/// The entry of this command in `COMMANDS`.
-pub(crate) const COMMAND: Command = Command::new::<SyncVolume>("sync");
 
 /// Make this host's changes to a mounted volume durable
 ///

@@ -7,11 +7,8 @@ use clap::Args;
 use control::Command as Request;
 use mounts::client::Daemon;
 
-use super::{Command, Run};
+use super::Run;
 use crate::history;
-
-/// The entry of this command in `COMMANDS`.
-pub(crate) const COMMAND: Command = Command::new::<Thaw>("thaw");
 
 /// Resume writes after 'lunfs freeze'
 #[derive(Debug, Args)]

@@ -18,12 +18,9 @@ use ratatui::termion::raw::IntoRawMode;
 use ratatui::termion::screen::IntoAlternateScreen;
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 
+use super::Run;
 use super::monitor::source::MountSource;
-use super::{Command, Run};
 use crate::output::{Format, Printer};
-
-/// The entry of this command in `COMMANDS`.
-pub(crate) const COMMAND: Command = Command::new::<Top>("top");
 
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 /// How soon a key, a signal or a new window size takes effect.

@@ -9,12 +9,9 @@ use control::{Command as Request, Trimmed};
 use mounts::client::ResolvedSpec;
 use support::units::size;
 
-use super::{Command, Run};
+use super::Run;
 use crate::output::{Explained, Format, Printer, human_bytes};
 use crate::waiting::explain_waits;
-
-/// The entry of this command in `COMMANDS`.
-pub(crate) const COMMAND: Command = Command::new::<Trim>("trim");
 
 /// Discard the free blocks of a mounted volume
 ///

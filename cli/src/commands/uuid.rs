@@ -13,12 +13,9 @@ use mounts::client::ResolvedSpec;
 use node::linux::fence::host_file;
 use uuid::Uuid;
 
-use super::{Command, Run};
+use super::Run;
 use crate::history;
 use crate::output::{Format, Printer};
-
-/// The entry of this command in `COMMANDS`.
-pub(crate) const COMMAND: Command = Command::new::<UuidCommand>("uuid");
 
 /// Show or change the UUID of a volume
 ///

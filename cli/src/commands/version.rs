@@ -5,11 +5,8 @@ use std::process::ExitCode;
 use clap::Args;
 use fs_core::format::superblock;
 
-use super::{Command, Run};
+use super::Run;
 use crate::output::{Format, Printer};
-
-/// The entry of this command in `COMMANDS`.
-pub(crate) const COMMAND: Command = Command::new::<Version>("version");
 
 /// Print the version, the commit and the supported on-disk formats
 #[derive(Debug, Args)]

@@ -31,11 +31,8 @@ use fs_core::types::addr::{BlockAddr, InodeNo};
 use inspect::device;
 use inspect::volume::Volume;
 
-use super::{Command, Run};
+use super::Run;
 use crate::output::{Format, Printer};
-
-/// The entry of this command in `COMMANDS`.
-pub(crate) const COMMAND: Command = Command::new::<Debug>("debug");
 
 /// Inspect on-disk structures (read-only; safe on a mounted volume)
 ///

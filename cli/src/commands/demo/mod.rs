@@ -24,11 +24,8 @@ use clap::Args;
 use self::steps::Steps;
 use self::workspace::{NODES, Workspace, name_of};
 use self::writers::Load;
-use super::{Command, Run};
+use super::Run;
 use crate::output::{Format, human_bytes};
-
-/// The entry of this command in `COMMANDS`.
-pub(crate) const COMMAND: Command = Command::new::<Demo>("demo");
 
 /// Size of the volume, in bytes. The image is sparse, so only written data takes space.
 const VOLUME_BYTES: u64 = 1 << 30;

@@ -7,10 +7,7 @@ use std::process::ExitCode;
 
 use clap::{Args, Subcommand};
 
-use super::{Command, Run};
-
-/// The entry of this command in `COMMANDS`.
-pub(crate) const COMMAND: Command = Command::new::<Image>("image");
+use super::Run;
 
 /// Save a volume's metadata to a file for a bug report, or restore such a file
 #[derive(Debug, Args)]

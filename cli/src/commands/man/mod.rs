@@ -15,9 +15,6 @@ use clap_mangen::roff::{Roff, bold, roman};
 
 use super::{COMMANDS, Command, Run};
 
-/// The entry of this command in `COMMANDS`.
-pub(crate) const COMMAND: Command = Command::new::<Man>("man");
-
 /// The manual section for administration commands.
 pub(crate) const SECTION: &str = "8";
 

@@ -13,10 +13,7 @@ use monitor::Collector;
 use monitor::http::{self, Token};
 
 use self::source::MountSource;
-use super::{Command, Run};
-
-/// The entry of this command in `COMMANDS`.
-pub(crate) const COMMAND: Command = Command::new::<Monitor>("monitor");
+use super::Run;
 
 /// Serve the status page, /metrics and /healthz of a mounted volume
 ///

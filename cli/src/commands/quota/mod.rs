@@ -17,14 +17,11 @@ use node::admin::offline::Access;
 use support::units::size;
 
 use self::source::Source;
-use super::{Command, Run};
+use super::Run;
 use crate::history;
 use crate::names::Names;
 use crate::output::{Explained, Format, Printer, human_bytes};
 use crate::waiting::explain_waits;
-
-/// The entry of this command in `COMMANDS`.
-pub(crate) const COMMAND: Command = Command::new::<QuotaCommand>("quota");
 
 /// Show and set user, group and directory quotas
 ///

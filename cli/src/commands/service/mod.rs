@@ -26,11 +26,8 @@ use service::supervisor::{LAUNCH, SUPERVISE};
 
 use self::apply::Apply;
 use self::settings::{Setting, Settings};
-use super::{Command, Run};
+use super::Run;
 use crate::output::{Format, Printer, escape};
-
-/// The entry of this command in `COMMANDS`.
-pub(crate) const COMMAND: Command = Command::new::<Service>("service");
 
 /// Keep a program and its floating addresses running on one node
 ///

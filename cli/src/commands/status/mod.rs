@@ -21,12 +21,9 @@ use serde_json::Value;
 
 pub(super) use self::print::show_faults;
 use self::print::{show_disk, show_failed, show_mount};
-use super::{Command, Run};
+use super::Run;
 use crate::concurrently::concurrently;
 use crate::output::{Format, Printer, Show};
-
-/// The entry of this command in `COMMANDS`.
-pub(crate) const COMMAND: Command = Command::new::<Status>("status");
 
 /// How long a daemon may take to reply to all queries. It gives up on its peers and on the disk before that.
 const DAEMON_MAX: Duration = Duration::from_secs(9);
