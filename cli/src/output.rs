@@ -30,8 +30,8 @@ pub(crate) struct Format {
 /// A value with an explanation, which only text output shows.
 pub(crate) struct Explained<V>(pub(crate) V, pub(crate) String);
 
-/// A value whose wording in JSON is fixed, with the wording for text output.
-pub(crate) struct Worded<'a>(pub(crate) &'a str, pub(crate) &'a str);
+/// A value in JSON, with its wording for text output.
+pub(crate) struct Worded<V, T>(pub(crate) V, pub(crate) T);
 
 /// A printable value.
 pub(crate) trait Show {
@@ -66,12 +66,12 @@ impl<V: Show> Show for Explained<V> {
     }
 }
 
-impl Show for Worded<'_> {
+impl<V: Show, T: AsRef<str>> Show for Worded<V, T> {
     fn value(&self) -> Value {
-        self.0.into()
+        self.0.value()
     }
     fn text(&self) -> String {
-        self.1.to_owned()
+        self.1.as_ref().to_owned()
     }
 }
 
@@ -216,6 +216,12 @@ impl<W: Write> Printer<W> {
         self.end()
     }
 
+    /// As [`Self::lines`], but text output omits the key of an empty list.
+    pub(crate) fn lines_if_any(&mut self, key: &str, lines: impl IntoIterator<Item = String>) -> io::Result<()> {
+        let mut lines = lines.into_iter().peekable();
+        if self.json || lines.peek().is_some() { self.lines(key, lines) } else { Ok(()) }
+    }
+
     /// Makes the output so far visible, before a slow step.
     pub(crate) fn flush(&mut self) -> io::Result<()> {
         self.out.flush()
@@ -229,7 +235,7 @@ impl<W: Write> Printer<W> {
     /// Completes the output with the result of the command, which is returned.
     pub(crate) fn complete(mut self, result: anyhow::Result<ExitCode>) -> anyhow::Result<ExitCode> {
         if self.json {
-            while !self.open.is_empty() && self.open.len() > 1 {
+            while self.open.len() > 1 {
                 self.end()?;
             }
             if let Err(error) = &result {

@@ -72,9 +72,7 @@ impl Run for Clear {
         }
         let mut notes = notes(&cleared, &remaining, &escape(device.as_os_str().as_encoded_bytes()));
         notes.extend(program_failure.map(|cause| format!("Cleared: the event program had failed {cause}.")));
-        if !notes.is_empty() || out.is_json() {
-            out.lines("notes", notes.into_iter())?;
-        }
+        out.lines_if_any("notes", notes)?;
         out.complete(match remaining.unknown {
             Some(reason) => Err(anyhow!("cannot clear the records on the disk: {reason}")),
             None => Ok(ExitCode::SUCCESS),

@@ -12,7 +12,7 @@ use serde_json::Value;
 
 use super::Run;
 use crate::concurrently::concurrently;
-use crate::output::{Format, Printer, Show, escape, human_bytes};
+use crate::output::{Format, Printer, Worded, escape, human_bytes};
 
 /// How long a daemon may take to reply. It gives up on its peers and on the disk before that.
 const DAEMON_MAX: Duration = Duration::from_secs(9);
@@ -57,14 +57,17 @@ impl Run for Df {
         columns.extend(out.is_json().then_some(("stale", 0)));
         out.table("volumes", &columns)?;
         for Space { volume, is_stale, .. } in &spaces {
-            let bytes = |blocks: u64| Bytes(blocks.saturating_mul(volume.block_size_bytes.into()));
+            let bytes = |blocks: u64| {
+                let bytes = blocks.saturating_mul(volume.block_size_bytes.into());
+                Worded(bytes, human_bytes(bytes))
+            };
             let used = volume.blocks_total.saturating_sub(volume.blocks_free);
             let percent = used.saturating_mul(100).div_ceil(volume.blocks_total.max(1));
             out.row(&[
                 &bytes(volume.blocks_total),
                 &bytes(used),
                 &bytes(volume.blocks_free),
-                &Percent(percent),
+                &Worded(percent, format!("{percent}%")),
                 &volume.inodes_used,
                 &state(volume),
                 &escape(volume.label.as_bytes()),
@@ -96,29 +99,5 @@ fn state(volume: &Volume) -> &'static str {
         (true, _) => "frozen",
         (false, true) => "read-only",
         (false, false) => "writable",
-    }
-}
-
-/// An amount in bytes.
-struct Bytes(u64);
-
-impl Show for Bytes {
-    fn value(&self) -> Value {
-        self.0.into()
-    }
-    fn text(&self) -> String {
-        human_bytes(self.0)
-    }
-}
-
-/// A percentage.
-struct Percent(u64);
-
-impl Show for Percent {
-    fn value(&self) -> Value {
-        self.0.into()
-    }
-    fn text(&self) -> String {
-        format!("{}%", self.0)
     }
 }

@@ -222,11 +222,7 @@ fn print(report: &FenceReport, format: Format) -> anyhow::Result<ExitCode> {
     out.field("host_file", escape(report.host_file.as_os_str().as_encoded_bytes()))?;
     if !report.methods.is_empty() || out.is_json() {
         out.table("methods", &[("method", 16), ("available", 9), ("reason", 8)])?;
-        for Fencing { method, problem } in &report.methods {
-            let reason = problem.as_deref().map(|text| text.strip_prefix(&format!("{method}: ")).unwrap_or(text));
-            out.row(&[method, &problem.is_none(), &escape(reason.unwrap_or_default().as_bytes())])?;
-        }
-        out.end()?;
+        method_rows(&mut out, &report.methods)?;
         out.table("nodes", &[("name", 16), ("id", 6), ("local", 5), ("fenced_by", 8)])?;
         for node in &report.nodes {
             let none = if out.is_json() { Vec::new() } else { vec!["none".to_owned()] };
@@ -235,12 +231,18 @@ fn print(report: &FenceReport, format: Format) -> anyhow::Result<ExitCode> {
         }
         out.end()?;
     }
-    for (key, lines) in [("problems", &report.problems), ("warnings", &report.warnings)] {
-        if !lines.is_empty() || out.is_json() {
-            out.lines(key, lines.iter().map(|line| escape(line.as_bytes())))?;
-        }
-    }
+    out.lines_if_any("problems", report.problems.iter().map(|line| escape(line.as_bytes())))?;
+    out.lines_if_any("warnings", report.warnings.iter().map(|line| escape(line.as_bytes())))?;
     out.finish()
+}
+
+/// Prints a row for each method, with whether it works and why not, and ends the table.
+pub(super) fn method_rows(out: &mut Printer<impl Write>, methods: &[Fencing]) -> io::Result<()> {
+    for Fencing { method, problem } in methods {
+        let reason = problem.as_deref().map(|text| text.strip_prefix(&format!("{method}: ")).unwrap_or(text));
+        out.row(&[method, &problem.is_none(), &escape(reason.unwrap_or_default().as_bytes())])?;
+    }
+    out.end()
 }
 
 fn test(spec: &Path, node: String, yes: bool, format: Format) -> anyhow::Result<ExitCode> {
@@ -273,8 +275,6 @@ fn test(spec: &Path, node: String, yes: bool, format: Format) -> anyhow::Result<
     out.field("evicted_ms", result.evicted_ms)?;
     out.field("fenced_ms", result.fenced_ms)?;
     out.field("recovered_ms", result.recovered_ms)?;
-    if !result.failures.is_empty() || out.is_json() {
-        out.lines("failures", result.failures.iter().map(|line| escape(line.as_bytes())))?;
-    }
+    out.lines_if_any("failures", result.failures.iter().map(|line| escape(line.as_bytes())))?;
     out.finish()
 }

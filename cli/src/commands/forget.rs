@@ -63,9 +63,7 @@ impl Run for Forget {
         };
         let mut out = Printer::new(self.format);
         out.field("forgotten", shown)?;
-        if !notes.is_empty() || out.is_json() {
-            out.lines("notes", notes.into_iter())?;
-        }
+        out.lines_if_any("notes", notes)?;
         out.finish()
     }
 }

@@ -76,7 +76,7 @@ impl<W: Write + Send> Inspector<'_, W> {
         self.out.field("notes", report.notes())?;
         let result = verdict(report);
         let text = result.replace("damaged", "corrupt").replace("and not examined to the end", "check incomplete");
-        self.out.field("result", Worded(&result, &text))
+        self.out.field("result", Worded(result, text))
     }
 }
 

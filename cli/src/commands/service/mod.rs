@@ -278,12 +278,8 @@ fn list(spec: &Path, format: Format) -> anyhow::Result<ExitCode> {
     }
     let mut out = Printer::new(format);
     report::show_definitions(&mut out, &overview.services)?;
-    if !overview.standby.is_empty() || out.is_json() {
-        out.lines("standby", overview.standby.iter().map(|node| escape(node.as_bytes())))?;
-    }
+    out.lines_if_any("standby", overview.standby.iter().map(|node| escape(node.as_bytes())))?;
     let problems = report::problems(&overview, &report::mount_point(&daemon));
-    if !problems.is_empty() || out.is_json() {
-        out.lines("problems", problems.into_iter().map(|(_, detail)| detail))?;
-    }
+    out.lines_if_any("problems", problems.into_iter().map(|(_, detail)| detail))?;
     out.finish()
 }

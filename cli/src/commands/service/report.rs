@@ -11,7 +11,7 @@ use service::definition::Program;
 use service::status::Phase;
 use support::units::duration;
 
-use crate::output::{Printer, Show, escape};
+use crate::output::{Printer, Show, Worded, escape};
 
 /// The mount point, for the commands in messages.
 pub(crate) fn mount_point(daemon: &Daemon) -> String {
@@ -42,27 +42,27 @@ pub(super) fn show_definitions(out: &mut Printer<impl Write>, items: &[Item]) ->
         out.field("state", shown_state(item))?;
         out.field_if("ready", item.is_unmanaged.then_some(report.phase == Phase::Running))?;
         out.field("node", node(report))?;
-        out.field("addresses", Words { words: &addresses(report), if_empty: "none" })?;
-        out.field("nodes", Words { words: &definition.nodes, if_empty: "all" })?;
+        out.field("addresses", list(&addresses(report), "none"))?;
+        out.field("nodes", list(&definition.nodes, "all"))?;
         out.field_if("moved_to", report.service.moved_to.clone())?;
         out.field("failback", definition.failback)?;
-        out.field_if("after", (!options.after.is_empty()).then_some(Words { words: &options.after, if_empty: "" }))?;
-        out.field_if("check", definition.check.as_deref().map(Text))?;
+        out.field_if("after", (!options.after.is_empty()).then_some(list(&options.after, "")))?;
+        out.field_if("check", definition.check.as_deref().map(text))?;
         match &definition.program {
             Program::Unit(unit) => out.field("unit", unit.as_str())?,
             Program::Command(words) if words.is_empty() => {}
-            Program::Command(words) => out.field("command", Words { words, if_empty: "" })?,
+            Program::Command(words) => out.field("command", list(words, ""))?,
         }
-        out.field_if("user", options.user.as_deref().map(Text))?;
+        out.field_if("user", options.user.as_deref().map(text))?;
         let env: Vec<String> = options.env.iter().map(|(name, value)| format!("{name}={value}")).collect();
-        out.field_if("env", (!env.is_empty()).then_some(Words { words: &env, if_empty: "" }))?;
+        out.field_if("env", (!env.is_empty()).then_some(list(&env, "")))?;
         for (key, label, millis) in [
             ("start_timeout_ms", "start timeout", options.start_timeout_ms),
             ("stop_timeout_ms", "stop timeout", options.stop_timeout_ms),
             ("check_interval_ms", "check interval", options.check_interval_ms),
             ("failback_delay_ms", "failback delay", options.failback_delay_ms),
         ] {
-            out.field_if(out.name(key, label), millis.map(Millis))?;
+            out.field_if(out.name(key, label), millis.map(|millis| Worded(millis, duration::format_ms(millis))))?;
         }
         out.end()?;
     }
@@ -73,45 +73,16 @@ pub(super) fn show_definitions(out: &mut Printer<impl Write>, items: &[Item]) ->
 }
 
 /// Verbatim in JSON, and with control characters escaped in text.
-struct Text<'a>(&'a str);
-
-impl Show for Text<'_> {
-    fn value(&self) -> Value {
-        self.0.into()
-    }
-    fn text(&self) -> String {
-        escape(self.0.as_bytes())
-    }
-}
-
-/// A number in JSON, and a duration with its unit in text.
-struct Millis(u64);
-
-impl Show for Millis {
-    fn value(&self) -> Value {
-        self.0.into()
-    }
-    fn text(&self) -> String {
-        duration::format_ms(self.0)
-    }
+fn text(text: &str) -> impl Show {
+    Worded(text, escape(text.as_bytes()))
 }
 
 /// An array in JSON. In text, words that are empty or contain spaces are quoted.
-struct Words<'a> {
-    words: &'a [String],
-    if_empty: &'a str,
-}
-
-impl Show for Words<'_> {
-    fn value(&self) -> Value {
-        self.words.into()
-    }
-    fn text(&self) -> String {
-        let quote = |word: &String| {
-            let text = Text(word).text();
-            if word.is_empty() || word.contains(' ') { format!("'{text}'") } else { text }
-        };
-        let words: Vec<String> = self.words.iter().map(quote).collect();
-        if words.is_empty() { self.if_empty.to_owned() } else { words.join(" ") }
-    }
+fn list(words: &[String], if_empty: &str) -> impl Show {
+    let quote = |word: &String| {
+        let text = escape(word.as_bytes());
+        if word.is_empty() || word.contains(' ') { format!("'{text}'") } else { text }
+    };
+    let quoted: Vec<String> = words.iter().map(quote).collect();
+    Worded(words, if words.is_empty() { if_empty.to_owned() } else { quoted.join(" ") })
 }

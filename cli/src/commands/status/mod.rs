@@ -23,7 +23,7 @@ pub(super) use self::print::show_faults;
 use self::print::{show_disk, show_failed, show_mount};
 use super::Run;
 use crate::concurrently::concurrently;
-use crate::output::{Format, Printer, Show};
+use crate::output::{Format, Printer, Worded};
 
 /// How long a daemon may take to reply to all queries. It gives up on its peers and on the disk before that.
 const DAEMON_MAX: Duration = Duration::from_secs(9);
@@ -94,7 +94,7 @@ impl Status {
             }
         }
         if sources.is_empty() {
-            out.field("volumes", EmptyList)?;
+            out.field("volumes", Worded(Value::Array(Vec::new()), "none"))?;
             return Ok((out.finish()?, None));
         }
         if self.format.json {
@@ -173,17 +173,5 @@ impl Source {
                 show_failed(out, daemon.mounted_on(), daemon.device(), |mount_point| failure(mount_point, cause))
             }
         }
-    }
-}
-
-/// An empty list.
-struct EmptyList;
-
-impl Show for EmptyList {
-    fn value(&self) -> Value {
-        Value::Array(Vec::new())
-    }
-    fn text(&self) -> String {
-        "none".to_owned()
     }
 }

@@ -7,7 +7,7 @@ use cluster::area::survey::Survey;
 use control::faults::Faults;
 use control::roster::{Offline, Roster};
 use control::symptoms::{LastScrub, Memory};
-use control::{Fencing, NodeState, NodeStatus, Nodes};
+use control::{NodeState, NodeStatus, Nodes};
 use fs_core::types::attr::Timestamp;
 use inspect::cluster_area;
 use inspect::health::disk::DiskStatus;
@@ -19,8 +19,8 @@ use monitor::{FaultRow, Health};
 use serde_json::Value;
 use support::shell;
 
-use crate::commands::scrub;
 use crate::commands::service::report::{maintenance_warnings, show_owners};
+use crate::commands::{fence, scrub};
 use crate::output::{Explained, Printer, Show, Worded, escape, human_bytes};
 
 pub(super) fn show_mount(
@@ -51,12 +51,11 @@ pub(super) fn show_mount(
         sync_warnings,
     ]
     .concat();
-    if !warnings.is_empty() || out.is_json() {
-        out.lines("warnings", warnings.into_iter())?;
-    }
+    out.lines_if_any("warnings", warnings)?;
     match report {
         Ok(Some(nodes)) => {
-            show_fencing(out, &nodes.fencing)?;
+            out.table("fencing", &[("method", 11), (out.name("works", "available"), 9), ("reason", 8)])?;
+            fence::method_rows(out, &nodes.fencing)?;
             show_last_scrub(out, symptoms.last_scrub.as_ref())?;
             show_membership(out, nodes, fencing.dead_after_ms)?;
         }
@@ -120,10 +119,7 @@ fn headline(out: &mut Printer<impl Write>, location: &str, problems: &[Problem],
     if out.is_json() {
         out.field("health", health.word())?;
     }
-    if !problems.is_empty() || out.is_json() {
-        out.lines("problems", problems.iter().map(|problem| problem.detail.clone()))?;
-    }
-    Ok(())
+    out.lines_if_any("problems", problems.iter().map(|problem| problem.detail.clone()))
 }
 
 fn show_nodes(out: &mut Printer<impl Write>, nodes: &Nodes, roster: &Roster) -> io::Result<()> {
@@ -157,15 +153,6 @@ fn show_nodes(out: &mut Printer<impl Write>, nodes: &Nodes, roster: &Roster) -> 
     let mut rows: Vec<_> = nodes.nodes.iter().map(member).chain(roster.offline.iter().map(offline)).collect();
     rows.sort_by_key(|row| row.first().map(Show::text));
     out.fitted_table("nodes", &["name", "state", "version", "addresses"], &rows)
-}
-
-fn show_fencing(out: &mut Printer<impl Write>, methods: &[Fencing]) -> io::Result<()> {
-    out.table("fencing", &[("method", 11), (out.name("works", "available"), 9), ("reason", 8)])?;
-    for Fencing { method, problem } in methods {
-        let reason = problem.as_deref().map(|text| text.strip_prefix(&format!("{method}: ")).unwrap_or(text));
-        out.row(&[method, &problem.is_none(), &escape(reason.unwrap_or_default().as_bytes())])?;
-    }
-    out.end()
 }
 
 pub(super) fn show_disk(out: &mut Printer<impl Write>, status: &DiskStatus) -> io::Result<()> {
