@@ -102,16 +102,8 @@ pub struct Target {
 
 impl Target {
     /// Opens `spec` read-only and watches the heartbeats, which takes one lease if a node has failed.
-    pub fn inspect(spec: &Path) -> anyhow::Result<Self> {
-        Self::open(spec, false)
-    }
-
-    /// As [`Target::inspect`], also for a volume that lies beneath the signature of other content.
-    pub fn inspect_ignoring_signature(spec: &Path) -> anyhow::Result<Self> {
-        Self::open(spec, true)
-    }
-
-    fn open(spec: &Path, ignores_signature: bool) -> anyhow::Result<Self> {
+    /// `ignores_signature` also accepts a volume that lies beneath the signature of other content.
+    pub fn inspect(spec: &Path, ignores_signature: bool) -> anyhow::Result<Self> {
         let path = spec::resolve(spec)?;
         let device = block::open(&path, OpenOptions { read_only: true, ..OpenOptions::default() })?;
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build()?;

@@ -43,6 +43,11 @@ const fn is_invisible(char: char) -> bool {
     matches!(char, '\u{200b}'..='\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2060}'..='\u{206f}' | '\u{feff}')
 }
 
+/// As [`date`], for whole `seconds` since 1970.
+pub fn date_of(seconds: u64) -> String {
+    date(Timestamp { sec: i64::try_from(seconds).unwrap_or(0), nsec: 0 }).replace(".000000000", "")
+}
+
 /// `time` as a date in UTC, in the form of ISO 8601.
 pub fn date(time: Timestamp) -> String {
     // The calendar repeats every 400 years, and jiff knows only the years up to 9999.

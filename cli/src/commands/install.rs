@@ -30,32 +30,6 @@ pub(crate) struct Install {
     uninstall: bool,
 }
 
-/// A generated file: its path below PREFIX, and its content.
-struct Generated {
-    path: PathBuf,
-    content: Vec<u8>,
-}
-
-/// Manual pages, completions, and the units that run `program`.
-fn generated(program: &Path) -> Vec<Generated> {
-    let page = |(name, content): (String, Vec<u8>)| Generated {
-        path: format!("share/man/man{0}/{name}.{0}", man::SECTION).into(),
-        content,
-    };
-    let completion = |(shell, path): (Shell, &str)| Generated { path: path.into(), content: completion::script(shell) };
-    let completions = [
-        (Shell::Bash, "share/bash-completion/completions/lunfs"),
-        (Shell::Zsh, "share/zsh/site-functions/_lunfs"),
-        (Shell::Fish, "share/fish/vendor_completions.d/lunfs.fish"),
-    ];
-    let unit = |(name, text): (&str, String)| Generated {
-        path: Path::new("lib/systemd/system").join(name),
-        content: text.into(),
-    };
-    let units = crate::systemd::scrub_timer::units(program).map(unit);
-    man::pages().into_iter().map(page).chain(completions.map(completion)).chain(units).collect()
-}
-
 impl Run for Install {
     fn run(self) -> Result<ExitCode> {
         if self.uninstall { uninstall(&self) } else { install(&self) }.map(|()| ExitCode::SUCCESS)
@@ -96,9 +70,19 @@ impl Layout {
         self.written(&self.prefix.join(mounts::fstab::GENERATOR))
     }
 
-    fn generated(&self) -> Vec<Generated> {
-        let place = |file: Generated| Generated { path: self.written(&self.prefix.join(&file.path)), ..file };
-        generated(&self.program).into_iter().map(place).collect()
+    /// The path and the content of each manual page, completion script and unit.
+    fn generated(&self) -> Vec<(PathBuf, Vec<u8>)> {
+        let page = |(name, content)| (format!("share/man/man{0}/{name}.{0}", man::SECTION), content);
+        let completions = [
+            (Shell::Bash, "share/bash-completion/completions/lunfs"),
+            (Shell::Zsh, "share/zsh/site-functions/_lunfs"),
+            (Shell::Fish, "share/fish/vendor_completions.d/lunfs.fish"),
+        ];
+        let completions = completions.map(|(shell, path)| (path.to_owned(), completion::script(shell)));
+        let units = crate::systemd::scrub_timer::units(&self.program);
+        let units = units.map(|(name, text)| (format!("lib/systemd/system/{name}"), text.into_bytes()));
+        let files = man::pages().into_iter().map(page).chain(completions).chain(units);
+        files.map(|(path, content)| (self.written(&self.prefix.join(path)), content)).collect()
     }
 }
 
@@ -114,9 +98,9 @@ fn install(args: &Install) -> Result<()> {
         replace(&link, |new| symlink(&layout.program, new))?;
         println!("{} -> {}", link.display(), layout.program.display());
     }
-    for file in layout.generated() {
-        replace(&file.path, |new| fs::write(new, &file.content))?;
-        println!("{}", file.path.display());
+    for (path, content) in layout.generated() {
+        replace(&path, |new| fs::write(new, &content))?;
+        println!("{}", path.display());
     }
     replace(&layout.generator(), |new| {
         fs::write(new, crate::systemd::script(&layout.program))?;
@@ -129,7 +113,7 @@ fn install(args: &Install) -> Result<()> {
 fn uninstall(args: &Install) -> Result<()> {
     let layout = Layout::new(args)?;
     let ours: Vec<PathBuf> = layout.links().filter(|link| is_ours(link, &layout).unwrap_or(false)).collect();
-    let files = layout.generated().into_iter().map(|file| file.path);
+    let files = layout.generated().into_iter().map(|(path, _)| path);
     for path in ours.into_iter().chain(files).chain([layout.generator(), layout.written(&layout.program)]) {
         match fs::remove_file(&path) {
             Ok(()) => println!("removed {}", path.display()),

@@ -70,7 +70,7 @@ impl Run for Label {
 }
 
 /// Adds the device's path to `error`, or describes the device's content if it holds no volume.
-fn on_device(path: &Path, error: FsError) -> anyhow::Error {
+pub(super) fn on_device(path: &Path, error: FsError) -> anyhow::Error {
     match foreign(path, &error) {
         Some(foreign) => foreign.into(),
         None => anyhow::Error::new(error).context(path.display().to_string()),

@@ -11,9 +11,8 @@ use anyhow::{Context, anyhow, bail};
 use clap::Args;
 use control::scrub::{Report, Request, State};
 use control::symptoms::LastScrub;
-use fs_core::types::attr::Timestamp;
 use indicatif::{ProgressBar, ProgressStyle};
-use inspect::text::date;
+use inspect::text::date_of;
 use mounts::client::{ControlError, Daemon};
 use signal_hook::consts::{SIGINT, SIGTERM};
 use support::units::{duration, size};
@@ -159,8 +158,7 @@ fn last_scrub(daemon: &Daemon) -> anyhow::Result<Option<LastScrub>> {
 
 /// When and where a scrub ran, and its result.
 pub(super) fn describe(scrub: &LastScrub) -> String {
-    let time = date(Timestamp { sec: i64::try_from(scrub.time_s).unwrap_or(0), nsec: 0 }).replace(".000000000", "");
-    format!("{time} on {}, {} bad blocks", escape(scrub.node.as_bytes()), scrub.bad_blocks)
+    format!("{} on {}, {} bad blocks", date_of(scrub.time_s), escape(scrub.node.as_bytes()), scrub.bad_blocks)
 }
 
 /// The current report of the same scrub.
@@ -198,7 +196,6 @@ fn follow(daemon: &Daemon, mut report: Report, is_interrupted: &AtomicBool) -> a
 
 fn show(out: &mut Printer, daemon: &Daemon, report: &Report) -> anyhow::Result<()> {
     let text = |text: &Option<String>| text.as_ref().map(|text| escape(text.as_bytes()));
-    let started = Timestamp { sec: i64::try_from(report.started_ms / 1000).unwrap_or(0), nsec: 0 };
     let elapsed = format!("{:#}", jiff::SignedDuration::from_secs((report.elapsed_ms / 1000).cast_signed()));
     let rate = report.rate_bytes_per_s;
     let limit = if rate == 0 { "no limit".to_owned() } else { format!("{}/s", human_bytes(rate)) };
@@ -208,7 +205,7 @@ fn show(out: &mut Printer, daemon: &Daemon, report: &Report) -> anyhow::Result<(
         "stalled_ms",
         (report.stalled_ms >= STALL_MS).then(|| Explained(report.stalled_ms, STALLED.to_owned())),
     )?;
-    out.field("started", date(started).replace(".000000000", ""))?;
+    out.field("started", date_of(report.started_ms / 1000))?;
     out.field("elapsed_ms", Explained(report.elapsed_ms, elapsed))?;
     out.field("percent", report.percent)?;
     out.field("file_data", report.data)?;

@@ -6,7 +6,6 @@ use std::sync::Arc;
 
 use anyhow::{Context, anyhow, bail, ensure};
 use clap::Args;
-use daemon::server::foreign;
 use fs_core::format::superblock::Superblock;
 use inspect::access::{Busy, Target};
 use mounts::client::ResolvedSpec;
@@ -78,14 +77,11 @@ impl Run for UuidCommand {
 fn superblock(path: &Path) -> anyhow::Result<Superblock> {
     let device = inspect::device::open(path)?;
     let runtime = tokio::runtime::Builder::new_current_thread().build()?;
-    runtime.block_on(fs_core::mount::read_superblock(&*device)).map_err(|error| match foreign(path, &error) {
-        Some(foreign) => foreign.into(),
-        None => anyhow::Error::new(error).context(path.display().to_string()),
-    })
+    runtime.block_on(fs_core::mount::read_superblock(&*device)).map_err(|error| super::label::on_device(path, error))
 }
 
 fn change(device: &Path, uuid: Uuid, is_copy: bool) -> anyhow::Result<()> {
-    let target = Target::inspect(device)?;
+    let target = Target::inspect(device, false)?;
     ensure!(!target.is_kernel_cluster(), "kernel GFS2 may have the volume mounted; use tunegfs2 -U");
     target.user().map_or(Ok(()), Err)?;
     let mut target = target.claim()?;

@@ -19,6 +19,7 @@ use crate::volume::Volume;
 use crate::{cluster_area, device};
 
 /// The status of a volume according to its disk.
+#[derive(Default)]
 pub struct DiskStatus {
     /// The device's path, escaped.
     pub device: String,
@@ -40,15 +41,7 @@ impl DiskStatus {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build()?;
         let opened = device::open(path)?;
         let device = escape(path.as_os_str().as_encoded_bytes());
-        let mut status = Self {
-            device,
-            survey: None,
-            nodes: Vec::new(),
-            journals: Vec::new(),
-            faults: Faults::default(),
-            roster: Roster::default(),
-            problems: Vec::new(),
-        };
+        let mut status = Self { device, ..Self::default() };
         runtime.block_on(status.examine(opened)).with_context(|| status.device.clone())?;
         status.problems.sort_by_key(|problem| std::cmp::Reverse(problem.health));
         Ok(status)

@@ -2,11 +2,10 @@
 
 use control::faults::{Faults, Pause, Report, Unreadable};
 use control::loss::Loss;
-use fs_core::types::attr::Timestamp;
 use monitor::Health;
 use mounts::client::Daemon;
 
-use crate::text::{date, escape};
+use crate::text::{date_of, escape};
 
 /// The description of a fault. It includes no paths and no process names, so every client may see it.
 pub(crate) struct Description {
@@ -46,7 +45,7 @@ fn corruption(faults: &Faults, device: &str) -> Description {
         format!(
             "{} detected corruption at {}: block {}: {}.",
             subject(&found.node),
-            time(found.time_s),
+            date_of(found.time_s),
             found.block,
             found.problem
         )
@@ -64,7 +63,7 @@ fn corruption(faults: &Faults, device: &str) -> Description {
 
 fn lost(report: &Report, loss: &Loss, place: &str) -> Description {
     let node = subject(&report.node);
-    let time = time(loss.time_s);
+    let time = date_of(loss.time_s);
     let detail = if loss.is_of_peer {
         let files = counted(loss.file_count, "mapped file", "mapped files");
         format!("{node} revoked {files} and their locks at {time}, because a failed node may have lost stores to them.")
@@ -123,7 +122,7 @@ fn unreadable(report: &Report, unreadable: &Unreadable, place: &str) -> Descript
         summary: format!("{} cannot read {blocks}", lowercase_first(&node)),
         detail: format!(
             "{node} could not read {blocks} of the disk, at {}. Those reads failed with EIO.",
-            time(unreadable.time_s)
+            date_of(unreadable.time_s)
         ),
         remedy: format!(
             "Check the disk and its paths on that node (dmesg), restore the affected files from a backup, then run: \
@@ -134,7 +133,7 @@ fn unreadable(report: &Report, unreadable: &Unreadable, place: &str) -> Descript
 }
 
 fn paused(report: &Report, pause: Pause, place: &str) -> Description {
-    let (node, time) = (subject(&report.node), time(pause.time_s));
+    let (node, time) = (subject(&report.node), date_of(pause.time_s));
     let (summary, detail, remedy) = if pause.was_reverted {
         (
             "has gone back in time",
@@ -170,8 +169,4 @@ fn lowercase_first(text: &str) -> String {
 
 fn counted(count: usize, one: &str, several: &str) -> String {
     format!("{count} {}", if count == 1 { one } else { several })
-}
-
-fn time(seconds: u64) -> String {
-    date(Timestamp { sec: i64::try_from(seconds).unwrap_or(0), nsec: 0 }).replace(".000000000", "")
 }

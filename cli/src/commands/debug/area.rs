@@ -50,11 +50,7 @@ pub(super) async fn show(device: &Arc<dyn BlockDevice>, out: &mut Printer<impl W
     }
     out.field("event_log_entries", survey.entries.iter().filter(|entry| entry.record.is_ok()).count())?;
     problems.extend(cluster_area::corrupt_records(&survey));
-    if problems.is_empty() {
-        return Ok(ExitCode::SUCCESS);
-    }
-    out.lines("problems", problems.into_iter())?;
-    Ok(ExitCode::FAILURE)
+    super::list_problems(out, problems)
 }
 
 fn headers(out: &mut Printer<impl Write>, area: &Area, survey: &Survey) -> io::Result<()> {

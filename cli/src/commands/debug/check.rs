@@ -2,7 +2,7 @@
 
 use std::io::{self, Write};
 use std::process::ExitCode;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
 use block::device::BlockDevice;
 use fs_core::check::report::{Report, Watch};
@@ -17,13 +17,7 @@ use crate::output::{Printer, Worded, escape};
 struct Lines<'a, W: Write> {
     out: Mutex<&'a mut Printer<W>>,
     /// The first output error. It cancels the check, because further findings could not be printed.
-    failed: Mutex<Option<io::Error>>,
-}
-
-impl<W: Write + Send> Lines<'_, W> {
-    fn failed(&self) -> std::sync::MutexGuard<'_, Option<io::Error>> {
-        self.failed.lock().unwrap_or_else(PoisonError::into_inner)
-    }
+    failed: OnceLock<io::Error>,
 }
 
 impl<W: Write + Send> Watch for Lines<'_, W> {
@@ -35,12 +29,12 @@ impl<W: Write + Send> Watch for Lines<'_, W> {
         let printed =
             out.row(&[&severity_name(finding.rule.severity()), &finding.block.0, &inode, &finding.rule.name(), &what]);
         if let Err(error) = printed {
-            self.failed().get_or_insert(error);
+            self.failed.get_or_init(|| error);
         }
     }
 
     fn cancelled(&self) -> bool {
-        self.failed().is_some()
+        self.failed.get().is_some()
     }
 }
 
@@ -48,10 +42,10 @@ impl<W: Write + Send> Inspector<'_, W> {
     pub(super) async fn check(&mut self, device: Arc<dyn BlockDevice>) -> anyhow::Result<ExitCode> {
         let findings_max = if self.verbose { u64::MAX } else { Options::default().findings_max };
         self.out.table("findings", &[("severity", 8), ("block", 12), ("inode", 12), ("rule", 20), ("what", 0)])?;
-        let lines = Lines { out: Mutex::new(&mut *self.out), failed: Mutex::default() };
+        let lines = Lines { out: Mutex::new(&mut *self.out), failed: OnceLock::new() };
         let report =
             check::check(device, Options { findings_max, threads: processors(), ..Options::default() }, &lines).await;
-        if let Some(error) = lines.failed.into_inner().unwrap_or_else(PoisonError::into_inner) {
+        if let Some(error) = lines.failed.into_inner() {
             return Err(error.into());
         }
         self.out.end()?;

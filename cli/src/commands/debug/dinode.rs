@@ -11,8 +11,8 @@ use inspect::text::date;
 use inspect::volume::tree::Tree;
 use zerocopy::FromBytes;
 
-use super::Inspector;
 use super::directory::kind_name;
+use super::{Inspector, flag_names};
 use crate::output::{Explained, Printer, escape, human_bytes};
 
 /// The number of extents that are listed without `--verbose`.
@@ -105,9 +105,7 @@ pub(super) fn fields(out: &mut Printer<impl Write>, image: &[u8]) -> std::io::Re
     }
     out.field("goal", raw.goal_meta.get())?;
     out.field("generation", raw.generation.get())?;
-    let names: Vec<_> = FLAGS.iter().filter(|(bit, _)| raw.flags.get() & bit != 0).map(|(_, name)| *name).collect();
-    let names = if names.is_empty() { "none".to_owned() } else { names.join(" ") };
-    out.field("flags", Explained(format!("{:#x}", raw.flags.get()), names))?;
+    out.field("flags", Explained(format!("{:#x}", raw.flags.get()), flag_names(&FLAGS, raw.flags.get())))?;
     out.field("height", raw.height.get())?;
     if kind == Some(FileKind::Directory) {
         out.field("depth", raw.depth.get())?;

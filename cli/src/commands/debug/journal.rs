@@ -16,7 +16,7 @@ use fs_core::types::attr::Timestamp;
 use inspect::text::date;
 use zerocopy::FromBytes;
 
-use super::Inspector;
+use super::{Inspector, flag_names};
 use crate::output::{Explained, Printer, human_bytes};
 
 /// The maximum number of blocks in one read.
@@ -57,15 +57,17 @@ impl<W: Write> Inspector<'_, W> {
         if head.is_clean() && !self.verbose {
             return Ok(());
         }
-        let mut walk = Walk { view: self, map: &map, window: 0..0, buffer: IoBuf::zeroed(0) };
-        if let Err(problem) = walk.flushes(&head).await? {
+        let columns = [("position", 9), ("block", 12), ("what", 12), ("blocks", 7), ("target", 12), ("detail", 0)];
+        self.out.table("log", &columns)?;
+        let mut walk = Walk { view: self, map: &map, tail: head.tail, length, window: 0..0, buffer: IoBuf::zeroed(0) };
+        let walked = walk.walk(&head).await?;
+        self.out.end()?;
+        if let Err(problem) = walked {
             self.volume.blocks.note(problem);
         }
         Ok(())
     }
-}
 
-impl<W: Write> Inspector<'_, W> {
     /// The ID of the journal that contains the device block `addr`, and the block's position in that journal.
     pub(super) async fn journal_position(&self, addr: BlockAddr) -> Option<(u64, u32)> {
         for jid in self.volume.journal_numbers().await.ok()? {
@@ -84,6 +86,9 @@ impl<W: Write> Inspector<'_, W> {
 struct Walk<'a, 'b, W: Write> {
     view: &'a mut Inspector<'b, W>,
     map: &'a JournalMap,
+    /// The position of the tail, and the distance from there to the head.
+    tail: u32,
+    length: u32,
     /// The blocks in `buffer`, as distances from the tail.
     window: Range<u32>,
     buffer: IoBuf,
@@ -91,14 +96,6 @@ struct Walk<'a, 'b, W: Write> {
 
 impl<W: Write> Walk<'_, '_, W> {
     /// Lists the log. The inner error gives the position at which the chain of headers and descriptors breaks.
-    async fn flushes(&mut self, head: &LogHeader) -> anyhow::Result<Result<(), FsError>> {
-        let columns = [("position", 9), ("block", 12), ("what", 12), ("blocks", 7), ("target", 12), ("detail", 0)];
-        self.view.out.table("log", &columns)?;
-        let walked = self.walk(head).await?;
-        self.view.out.end()?;
-        Ok(walked)
-    }
-
     async fn walk(&mut self, head: &LogHeader) -> anyhow::Result<Result<(), FsError>> {
         let map = self.map;
         let broken = |position: u32| {
@@ -108,14 +105,14 @@ impl<W: Write> Walk<'_, '_, W> {
         if head.tail >= map.blocks() {
             return Ok(Err(broken(head.blkno)));
         }
-        let length = map.distance(head.tail, head.blkno);
+        let length = self.length;
         let mut step = 0;
         while step <= length {
             let position = map.advance(head.tail, step);
             let addr = map.addr(position).unwrap_or_default();
-            let block = self.block(head.tail, step, length).await?;
+            let block = self.block(step).await?;
             if let Some(header) = log::parse_header(&block, position) {
-                let detail = format!("sequence {}, {}", header.sequence, flag_names(header.flags));
+                let detail = format!("sequence {}, {}", header.sequence, flag_names(&FLAGS, header.flags));
                 self.view.out.row(&[&position, &addr.0, &"header", &1, &None::<u64>, &detail])?;
                 step += 1;
                 continue;
@@ -126,7 +123,7 @@ impl<W: Write> Walk<'_, '_, W> {
             let detail = format!("{entries} {}", if kind == DescriptorKind::REVOKE { "revokes" } else { "images" });
             self.view.out.row(&[&position, &addr.0, &kind_name(kind), &blocks, &None::<u64>, &detail])?;
             if self.view.verbose {
-                self.entries(head.tail, step, length, (kind, blocks, entries)).await?;
+                self.entries(step, kind, blocks, entries).await?;
             }
             step += blocks;
         }
@@ -134,19 +131,13 @@ impl<W: Write> Walk<'_, '_, W> {
     }
 
     /// Lists the block images or revokes of the descriptor that is `step` blocks after the tail.
-    async fn entries(
-        &mut self,
-        tail: u32,
-        step: u32,
-        length: u32,
-        (kind, blocks, count): (DescriptorKind, u32, u32),
-    ) -> anyhow::Result<()> {
+    async fn entries(&mut self, step: u32, kind: DescriptorKind, blocks: u32, count: u32) -> anyhow::Result<()> {
         let count = count as usize;
-        let block = self.block(tail, step, length).await?;
+        let block = self.block(step).await?;
         if kind == DescriptorKind::REVOKE {
             let mut targets: Vec<u64> = numbers(&block, DESCRIPTOR_BYTES, 8).take(count).collect();
             for further in step + 1..step.saturating_add(blocks) {
-                let block = self.block(tail, further, length).await?;
+                let block = self.block(further).await?;
                 targets.extend(numbers(&block, meta::HEADER_BYTES, 8).take(count - targets.len().min(count)));
             }
             for target in targets {
@@ -161,7 +152,7 @@ impl<W: Write> Walk<'_, '_, W> {
         let owners = numbers(&block, DESCRIPTOR_BYTES + entry_bytes * count, 8).map(Owner::from_bits);
         let owners = owners.map(Some).chain(std::iter::repeat(None));
         for ((target, owner), image) in targets.zip(owners).zip(step + 1..) {
-            let position = self.map.advance(tail, image);
+            let position = self.map.advance(self.tail, image);
             let addr = self.map.addr(position).unwrap_or_default();
             let owner = owner
                 .filter(|owner| *owner != Owner::UNKNOWN)
@@ -171,12 +162,12 @@ impl<W: Write> Walk<'_, '_, W> {
         Ok(())
     }
 
-    /// Reads the block that is `step` blocks after the tail. The head is `length` blocks after the tail.
-    async fn block(&mut self, tail: u32, step: u32, length: u32) -> anyhow::Result<Vec<u8>> {
+    /// Reads the block that is `step` blocks after the tail.
+    async fn block(&mut self, step: u32) -> anyhow::Result<Vec<u8>> {
         if !self.window.contains(&step) {
-            let count = BLOCKS_AT_ONCE.min(length.saturating_add(1).saturating_sub(step));
+            let count = BLOCKS_AT_ONCE.min(self.length.saturating_add(1).saturating_sub(step));
             let device = self.view.volume.blocks.device();
-            self.buffer = self.map.read(device, self.map.advance(tail, step), count).await?;
+            self.buffer = self.map.read(device, self.map.advance(self.tail, step), count).await?;
             self.window = step..step + count;
         }
         let bytes = self.map.block_size().bytes();
@@ -195,7 +186,7 @@ fn numbers(block: &[u8], first: usize, entry_bytes: usize) -> impl Iterator<Item
 pub(super) fn header_fields(out: &mut Printer<impl Write>, image: &[u8]) -> std::io::Result<()> {
     let Ok((raw, _)) = RawLogHeader::ref_from_prefix(image) else { return Ok(()) };
     out.field("sequence", raw.sequence.get())?;
-    out.field("flags", Explained(format!("{:#x}", raw.flags.get()), flag_names(raw.flags.get())))?;
+    out.field("flags", Explained(format!("{:#x}", raw.flags.get()), flag_names(&FLAGS, raw.flags.get())))?;
     out.field("tail", raw.tail.get())?;
     out.field("own_position", raw.blkno.get())?;
     out.field("valid", log::parse_header(image, raw.blkno.get()).is_some())?;
@@ -220,11 +211,6 @@ pub(super) fn descriptor_fields(out: &mut Printer<impl Write>, image: &[u8]) -> 
         out.row(&[&number])?;
     }
     out.end()
-}
-
-fn flag_names(bits: u32) -> String {
-    let names: Vec<_> = FLAGS.iter().filter(|(bit, _)| bits & bit != 0).map(|(_, name)| *name).collect();
-    if names.is_empty() { "none".to_owned() } else { names.join(" ") }
 }
 
 fn kind_name(kind: DescriptorKind) -> &'static str {

@@ -25,7 +25,7 @@ use std::process::ExitCode;
 use std::sync::Arc;
 
 use ::block::device::BlockDevice;
-use anyhow::{Context, bail};
+use anyhow::Context;
 use clap::{Args, Subcommand};
 use fs_core::types::addr::{BlockAddr, InodeNo};
 use inspect::device;
@@ -171,7 +171,7 @@ async fn show<W: std::io::Write + Send>(
         return view.check(device).await;
     }
     view.show(action).await?;
-    view.problems()
+    list_problems(view.out, view.volume.take_problems())
 }
 
 /// The volume under inspection, and the printer for the output.
@@ -202,21 +202,23 @@ impl<W: std::io::Write> Inspector<'_, W> {
             DebugAction::Check | DebugAction::Area => Ok(()),
         }
     }
+}
 
-    /// Lists the corruption that the subcommand has found, and returns the exit status.
-    fn problems(&mut self) -> anyhow::Result<ExitCode> {
-        let problems = self.volume.take_problems();
-        if problems.is_empty() {
-            return Ok(ExitCode::SUCCESS);
-        }
-        self.out.lines("problems", problems.into_iter())?;
-        Ok(ExitCode::FAILURE)
+/// Lists the corruption that a subcommand has found, and returns the exit status.
+fn list_problems(out: &mut Printer<impl std::io::Write>, problems: Vec<String>) -> anyhow::Result<ExitCode> {
+    if problems.is_empty() {
+        return Ok(ExitCode::SUCCESS);
     }
+    out.lines("problems", problems.into_iter())?;
+    Ok(ExitCode::FAILURE)
 }
 
 fn inode_number(n: u64) -> anyhow::Result<InodeNo> {
-    match InodeNo::new(n) {
-        Some(ino) => Ok(ino),
-        None => bail!("0 is not a valid inode number; `lunfs debug DEVICE sb` shows the root inode"),
-    }
+    InodeNo::new(n).context("0 is not a valid inode number; `lunfs debug DEVICE sb` shows the root inode")
+}
+
+/// The `names` of the flags in `bits`.
+fn flag_names(names: &[(u32, &str)], bits: u32) -> String {
+    let set: Vec<_> = names.iter().filter(|(bit, _)| bits & bit != 0).map(|(_, name)| *name).collect();
+    if set.is_empty() { "none".to_owned() } else { set.join(" ") }
 }

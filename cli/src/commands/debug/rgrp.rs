@@ -8,7 +8,7 @@ use fs_core::format::rgrp::{FLAG_NOALLOC, FLAG_TRIMMED, RawRgrpHeader, RgrpHeade
 use futures_util::{StreamExt, stream};
 use zerocopy::FromBytes;
 
-use super::Inspector;
+use super::{Inspector, flag_names};
 use crate::output::{Explained, Printer, human_bytes};
 
 /// The number of concurrent header reads when all resource groups are listed.
@@ -68,8 +68,7 @@ pub(super) fn header_fields(out: &mut Printer<impl Write>, image: &[u8]) -> std:
     let Ok((raw, _)) = RawRgrpHeader::ref_from_prefix(image) else { return Ok(()) };
     let flags = raw.flags.get();
     let names = [(FLAG_NOALLOC, "noalloc"), (FLAG_TRIMMED, "trimmed")];
-    let names: Vec<_> = names.iter().filter(|(bit, _)| flags & bit != 0).map(|(_, name)| *name).collect();
-    out.field("flags", Explained(flags, if names.is_empty() { "none".to_owned() } else { names.join(" ") }))?;
+    out.field("flags", Explained(flags, flag_names(&names, flags)))?;
     out.field("free", raw.free.get())?;
     out.field("dinodes", raw.dinodes.get())?;
     out.field("skip", raw.skip.get())?;

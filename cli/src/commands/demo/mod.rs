@@ -98,7 +98,7 @@ fn run_steps(workspace: &Workspace, steps: &mut Steps, keep: bool) -> anyhow::Re
     let mut copied = tree::Copied::new(workspace.mount_of(writer));
     steps.run(&format!("copy a directory tree on {}", name_of(writer)), || {
         tree::generate(&workspace.source())?;
-        copied.copy(&workspace.source(), "generated")?;
+        copied.copy(&workspace.source(), "generated".as_ref())?;
         Ok(format!("{} files, {}", copied.files(), human_bytes(copied.bytes())))
     })?;
     let compare = |steps: &mut Steps, node: usize| {

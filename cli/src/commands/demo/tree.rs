@@ -101,11 +101,7 @@ impl Copied {
     }
 
     /// Copies the whole of `from` to `to`.
-    pub(super) fn copy(&mut self, from: &Path, to: &str) -> anyhow::Result<()> {
-        self.tree(from, to.as_ref())
-    }
-
-    fn tree(&mut self, from: &Path, to: &Path) -> anyhow::Result<()> {
+    pub(super) fn copy(&mut self, from: &Path, to: &Path) -> anyhow::Result<()> {
         let meta = from.symlink_metadata().with_context(|| format!("cannot stat {}", from.display()))?;
         let made = self.mount.join(to);
         fs::create_dir(&made).with_context(|| format!("cannot create {}", made.display()))?;
@@ -118,7 +114,7 @@ impl Copied {
             let to = to.join(entry.file_name());
             let kind = entry.file_type().with_context(|| format!("cannot stat {}", from.display()))?;
             if kind.is_dir() {
-                self.tree(&from, &to)?;
+                self.copy(&from, &to)?;
             } else if kind.is_file() || kind.is_symlink() {
                 self.file(from, to)?;
             }
@@ -238,7 +234,7 @@ mod tests {
         let from = dir.join("from");
         generate(&from).unwrap();
         let mut copied = Copied::new(dir.clone());
-        copied.copy(&from, "to").unwrap();
+        copied.copy(&from, "to".as_ref()).unwrap();
         copied.compare(&dir).unwrap();
         assert!(copied.files() > 1500 && copied.bytes() > 10 << 20);
         let copy_of = |wanted: &str| dir.join(&copied.pairs.iter().find(|(_, to)| to.ends_with(wanted)).unwrap().1);
@@ -259,7 +255,7 @@ mod tests {
         let dir = std::env::temp_dir().join(format!("lunfs-demo-extra-{}", std::process::id()));
         fs::create_dir_all(dir.join("from")).unwrap();
         let mut copied = Copied::new(dir.clone());
-        copied.copy(&dir.join("from"), "to").unwrap();
+        copied.copy(&dir.join("from"), "to".as_ref()).unwrap();
         let meta = dir.join("to").metadata().unwrap();
         fs::write(dir.join("to/extra"), "").unwrap();
         set_mtime(&dir.join("to"), meta.mtime(), meta.mtime_nsec()).unwrap();

@@ -189,20 +189,8 @@ impl Workspace {
     pub(super) fn clean_up(&self) -> anyhow::Result<()> {
         self.take_down()?;
         // `remove_dir` fails on a mount point, so the files of a volume that is still mounted are never deleted.
-        for mounted in self.mounts() {
-            match fs::remove_dir(&mounted) {
-                Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
-                    return Err(error).with_context(|| format!("cannot remove {}", mounted.display()));
-                }
-                _ => {}
-            }
-        }
-        match fs::remove_dir_all(&self.dir) {
-            Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
-                Err(error).with_context(|| format!("cannot remove {}", self.dir.display()))
-            }
-            _ => Ok(()),
-        }
+        self.mounts().try_for_each(|mounted| removed(&mounted, fs::remove_dir(&mounted)))?;
+        removed(&self.dir, fs::remove_dir_all(&self.dir))
     }
 
     /// A hint with the `nsenter` command if the mounts are in a private namespace; otherwise empty.
@@ -213,6 +201,14 @@ impl Workspace {
             }
             _ => String::new(),
         }
+    }
+}
+
+/// Accepts the `result` of a removal also if `path` did not exist.
+fn removed(path: &Path, result: std::io::Result<()>) -> anyhow::Result<()> {
+    match result {
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),
+        result => result.with_context(|| format!("cannot remove {}", path.display())),
     }
 }
 

@@ -110,8 +110,8 @@ impl Run for Fsck {
         let shows_bar = self.progress.is_some() || !(self.quiet || self.format.json);
         let terminal = Terminal::new(&device, shows_bar, descriptor)?;
         let mut report = Report::new(&device, &self, &terminal);
-        let inspect = if self.ignore_signature { Target::inspect_ignoring_signature } else { Target::inspect };
-        let outcome = inspect(&device).and_then(|target| self.execute(target, &terminal, &mut report));
+        let target = Target::inspect(&device, self.ignore_signature);
+        let outcome = target.and_then(|target| self.execute(target, &terminal, &mut report));
         Ok(report.finish(outcome))
     }
 }

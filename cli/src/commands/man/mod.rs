@@ -47,16 +47,14 @@ impl Run for Man {
     }
 }
 
-/// Writes every page into `dir`, which is made if it does not exist, and returns the files.
-pub(crate) fn write_all(dir: &Path) -> anyhow::Result<Vec<PathBuf>> {
+/// Writes every page into `dir`, which is made if it does not exist.
+fn write_all(dir: &Path) -> anyhow::Result<()> {
     fs::create_dir_all(dir).with_context(|| format!("cannot create directory {}", dir.display()))?;
-    let mut written = Vec::new();
     for (name, page) in pages() {
         let path = dir.join(format!("{name}.{SECTION}"));
         fs::write(&path, page).with_context(|| format!("cannot write {}", path.display()))?;
-        written.push(path);
     }
-    Ok(written)
+    Ok(())
 }
 
 /// The name and text of every page: one for `lunfs`, and one for each command.

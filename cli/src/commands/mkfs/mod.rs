@@ -246,7 +246,7 @@ impl Mkfs {
     fn only_plan(&self, out: &mut Printer) -> anyhow::Result<()> {
         let geometry = match target::expected_geometry(&self.device, self.size)? {
             Some(geometry) => geometry,
-            None => target::open_read_only(&self.device)?.geometry(),
+            None => block::open(&self.device, block::OpenOptions { read_only: true, ..Default::default() })?.geometry(),
         };
         let plan = self.align(self.plan(&geometry)?);
         self.print(out, &plan, &geometry, None)

@@ -54,23 +54,12 @@ pub(super) fn expected_geometry(path: &Path, size: Option<u64>) -> anyhow::Resul
     }
 }
 
-/// Opens an existing target read-only.
-pub(super) fn open_read_only(path: &Path) -> anyhow::Result<Arc<dyn BlockDevice>> {
-    Ok(block::open(path, OpenOptions { read_only: true, ..OpenOptions::default() })?)
-}
-
 impl Target {
     /// Opens `path`, or makes a file of `size` there; `kind` applies to a new `.vhdx` file.
     pub(crate) fn open(path: &Path, size: Option<u64>, kind: VhdxKind) -> anyhow::Result<Self> {
         let new = expected_geometry(path, size)?.map(|geometry| create(path, geometry.size_bytes, kind)).transpose()?;
-        let opened = Self::claim_and_open(path);
-        match opened {
-            Ok((claim, device)) => Ok(Self { device, _claim: claim, new }),
-            Err(error) => {
-                remove(new.as_deref());
-                Err(error)
-            }
-        }
+        let (_claim, device) = Self::claim_and_open(path).inspect_err(|_| remove(new.as_deref()))?;
+        Ok(Self { device, _claim, new })
     }
 
     fn claim_and_open(path: &Path) -> anyhow::Result<(Claim, Arc<dyn BlockDevice>)> {

@@ -12,7 +12,7 @@ use fs_core::quota::{QuotaId, SetQuota, request_recount};
 use inspect::volume::processors;
 use node::admin::offline::{self, Access};
 
-use super::source::{Source, locate, with_device};
+use super::source::{Source, locate};
 use super::{directories, kind_name};
 use crate::names::Names;
 use crate::output::Printer;
@@ -67,13 +67,11 @@ pub(super) fn run<W: Write>(
     }
     if repair {
         // Mounting and unmounting replays the journals, frees unlinked inodes and empties the quota change files.
-        with_device(&path, |_| Ok(()))?;
+        Source::device(&path, Access::Change)?.close()?;
     }
     let mut found = count(&path, if repair { Access::Change } else { Access::Read })?;
     found.differences.retain(|it| it.id.is_directory() || !only_directories);
-    let source = Source::open(&path, Access::Read)?;
-    let directories = directories::list(&source)?;
-    source.close()?;
+    let directories = Source::open(&path, Access::Read)?.close_after(directories::list)?;
     out.table("differences", &[("kind", 5), ("id", 10), ("name", 16), ("counted_blocks", 16), ("found_blocks", 0)])?;
     for Difference { id, counted, found } in &found.differences {
         let (kind, name) = if id.is_directory() {
@@ -131,7 +129,7 @@ fn recount_directories(path: &Path) -> anyhow::Result<()> {
     let (claim, device) = offline::open_raw(path, Access::Change)?;
     tokio::runtime::Builder::new_current_thread().enable_time().build()?.block_on(request_recount(&*device))?;
     drop(claim);
-    with_device(path, |_| Ok(()))
+    Source::device(path, Access::Change)?.close()
 }
 
 /// Writes the actual usage to the quota file.
@@ -139,7 +137,7 @@ fn set(path: &Path, differences: &[Difference]) -> anyhow::Result<()> {
     if differences.is_empty() {
         return Ok(());
     }
-    with_device(path, |source| {
+    Source::device(path, Access::Change)?.close_after(|source| {
         for Difference { id, found, .. } in differences {
             let used_blocks = Some(found.max(&0).unsigned_abs());
             source.set(*id, &SetQuota { used_blocks, ..SetQuota::default() })?;

@@ -131,58 +131,44 @@ impl Run for QuotaCommand {
 impl QuotaCommand {
     fn show<W: Write>(&self, out: &mut Printer<W>) -> anyhow::Result<ExitCode> {
         let names = Names::read();
-        let open = |access| Source::open(&self.spec, access);
+        let read = || Source::open(&self.spec, Access::Read);
+        let change = || Source::open(&self.spec, Access::Change);
         match &self.what {
             QuotaAction::Check { repair, dir } => return check::run(&self.spec, *repair, *dir, &names, out),
-            QuotaAction::Report { dir: true, .. } => {
-                let source = open(Access::Read)?;
-                heading(&source, None, out)?;
-                directories::report(&source, true, out)?;
-                source.close()?;
-            }
-            QuotaAction::Report { user, group, .. } => {
-                let source = open(Access::Read)?;
+            QuotaAction::Report { dir: true, .. } => read()?.close_after(|source| {
+                heading(source, None, out)?;
+                directories::report(source, true, out)
+            })?,
+            QuotaAction::Report { user, group, .. } => read()?.close_after(|source| {
                 // Without `--user` and `--group`, both kinds are listed.
                 let kinds = [(QuotaKind::User, !group), (QuotaKind::Group, !user)];
-                report(&source, kinds.into_iter().filter_map(|(kind, wanted)| wanted.then_some(kind)), &names, out)?;
-                plausibility::warn(&source, &self.spec);
-                if !user && !group {
-                    directories::report(&source, false, out)?;
-                }
-                source.close()?;
-            }
+                report(source, kinds.into_iter().filter_map(|(kind, wanted)| wanted.then_some(kind)), &names, out)?;
+                plausibility::warn(source, &self.spec);
+                if !user && !group { directories::report(source, false, out) } else { Ok(()) }
+            })?,
             QuotaAction::Get { whose: QuotaSubject { dir: Some(path), .. } } => {
-                let source = open(Access::Read)?;
-                directories::get(&source, path, out)?;
-                source.close()?;
+                read()?.close_after(|source| directories::get(source, path, out))?;
             }
             QuotaAction::Set { whose: QuotaSubject { dir: Some(path), .. }, limit, warn } => {
-                let source = open(Access::Change)?;
-                directories::set(&source, path, &in_blocks(&source, *limit, *warn), out)?;
-                source.close()?;
+                change()?
+                    .close_after(|source| directories::set(source, path, &in_blocks(source, *limit, *warn), out))?;
             }
             QuotaAction::Get { whose } => {
                 let id = whose.id(&names)?;
-                let source = open(Access::Read)?;
-                show_one(&source, &source.get(id)?, &names, out)?;
-                source.close()?;
+                read()?.close_after(|source| show_one(source, &source.get(id)?, &names, out))?;
             }
             QuotaAction::Set { whose, limit, warn } => {
                 let id = whose.id(&names)?;
-                let source = open(Access::Change)?;
-                let set = source.set(id, &in_blocks(&source, *limit, *warn))?;
-                warn_about(&set, source.mode());
-                plausibility::warn(&source, &self.spec);
-                show_one(&source, &set, &names, out)?;
-                source.close()?;
+                change()?.close_after(|source| {
+                    let set = source.set(id, &in_blocks(source, *limit, *warn))?;
+                    warn_about(&set, source.mode());
+                    plausibility::warn(source, &self.spec);
+                    show_one(source, &set, &names, out)
+                })?;
             }
             QuotaAction::Export if self.json => anyhow::bail!("export prints a script; for JSON, use report"),
             QuotaAction::Export => return export::run(&self.spec),
-            QuotaAction::Sync => {
-                let source = open(Access::Change)?;
-                source.sync()?;
-                source.close()?;
-            }
+            QuotaAction::Sync => change()?.close_after(Source::sync)?,
         }
         Ok(ExitCode::SUCCESS)
     }

@@ -43,7 +43,8 @@ impl Source {
         Ok(Self::Mount { mounted, directory: directory.to_owned(), block_bytes, mode: mode_of(own.mode) })
     }
 
-    fn device(path: &Path, access: Access) -> anyhow::Result<Self> {
+    /// Mounts the device within this process.
+    pub(super) fn device(path: &Path, access: Access) -> anyhow::Result<Self> {
         // This mount may free unlinked inodes. Quota accounting is on, so that their owners get the blocks credited.
         let volume = Offline::open(path, access, QuotaMode::Account)?;
         if access == Access::Change {
@@ -136,6 +137,12 @@ impl Source {
         Ok(())
     }
 
+    /// Runs `work`, and closes the source if that succeeds.
+    pub(super) fn close_after<T>(self, work: impl FnOnce(&Self) -> anyhow::Result<T>) -> anyhow::Result<T> {
+        let done = work(&self)?;
+        self.close().map(|()| done)
+    }
+
     /// Ends the access. On a device, this writes all changes.
     pub(super) fn close(self) -> anyhow::Result<()> {
         match self {
@@ -204,11 +211,4 @@ fn quota_of(record: &Record) -> Quota {
         warn_blocks: record.warn_blocks,
         used_blocks: record.used_blocks,
     }
-}
-
-/// Mounts the device within this process, runs `change`, and unmounts it.
-pub(super) fn with_device(path: &Path, change: impl FnOnce(&Source) -> anyhow::Result<()>) -> anyhow::Result<()> {
-    let source = Source::device(path, Access::Change)?;
-    change(&source)?;
-    source.close()
 }

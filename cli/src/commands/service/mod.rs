@@ -146,16 +146,14 @@ impl Run for Service {
             Action::Apply(apply) => apply.run(),
             Action::Export { spec } => export(&spec),
             Action::List { spec, format } => list(&spec, format),
-            Action::Rm(service) => service.change(Change::Remove),
-            Action::Enable(service) => service.change(Change::Enable),
-            Action::Disable(service) => service.change(Change::Disable),
-            Action::Restart(service) => service.edit(&Daemon::of(&service.spec)?, &Edit::Restart(service.name.clone())),
-            Action::Unmanage(service) => {
-                service.edit(&Daemon::of(&service.spec)?, &Edit::Unmanage(service.name.clone()))
-            }
-            Action::Manage(service) => service.edit(&Daemon::of(&service.spec)?, &Edit::Manage(service.name.clone())),
-            Action::Move { service, node } => service.change(|name| Change::Move { name, node }),
-            Action::Unmove(service) => service.edit(&Daemon::of(&service.spec)?, &Edit::Unmove(service.name.clone())),
+            Action::Rm(service) => service.change(|name| Edit::Change(Change::Remove(name))),
+            Action::Enable(service) => service.change(|name| Edit::Change(Change::Enable(name))),
+            Action::Disable(service) => service.change(|name| Edit::Change(Change::Disable(name))),
+            Action::Restart(service) => service.change(Edit::Restart),
+            Action::Unmanage(service) => service.change(Edit::Unmanage),
+            Action::Manage(service) => service.change(Edit::Manage),
+            Action::Move { service, node } => service.change(|name| Edit::Change(Change::Move { name, node })),
+            Action::Unmove(service) => service.change(Edit::Unmove),
             Action::Supervise => {
                 run_as_supervisor().context("the supervisor must be started by the daemon of a mount")?;
                 Ok(ExitCode::SUCCESS)
@@ -204,8 +202,8 @@ impl Set {
 }
 
 impl Named {
-    fn change(&self, change: impl FnOnce(String) -> Change) -> anyhow::Result<ExitCode> {
-        self.edit(&Daemon::of(&self.spec)?, &Edit::Change(change(self.name.clone())))
+    fn change(&self, change: impl FnOnce(String) -> Edit) -> anyhow::Result<ExitCode> {
+        self.edit(&Daemon::of(&self.spec)?, &change(self.name.clone()))
     }
 
     /// Stores an edit of this service, waits for its effect, and prints the result.
