@@ -20,7 +20,7 @@ use std::time::Duration;
 use rustix::fs::{FileType, FlockOperation, OFlags};
 use rustix::io::Errno;
 
-use crate::ofd::{LockType, Range, try_lock};
+use crate::ofd::{self, LockType, Range, try_lock};
 
 /// How many times a shared claim checks whether a device is free of other kinds of users, and the pause between checks.
 /// Two claims that check at the same moment see each other as such a user, so one check is not enough.
@@ -134,17 +134,10 @@ impl Claim {
         };
         let fd = open(path, write, false).map_err(failed)?;
         try_lock(&fd, kind, Range::WHOLE).map_err(failed)?;
-        let backing = match Backing::of(fd.as_fd()) {
-            // The backing file may have been renamed, or be unreachable for this process. It is then not locked.
-            Some(backing_file) => match open(&backing_file.path, write, false) {
-                Ok(file) => {
-                    try_lock(&file, kind, backing_file.range).map_err(failed)?;
-                    Some(file)
-                }
-                Err(_) => None,
-            },
-            None => None,
-        };
+        // The backing file may have been renamed, or be unreachable for this process. It is then not locked.
+        let backing = Backing::of(fd.as_fd()).and_then(|it| Some((open(&it.path, write, false).ok()?, it.range)));
+        let backing = backing.map(|(file, range)| try_lock(&file, kind, range).map(|()| file));
+        let backing = backing.transpose().map_err(failed)?;
         Ok(Self { opener: None, fd, _backing: backing, exclusive: Arc::default(), path: path.to_owned() })
     }
 
@@ -330,16 +323,8 @@ fn open_unless_shared(path: &Path) -> io::Result<Option<OwnedFd>> {
     open(path, false, true).map(Some)
 }
 
-// `rustix::process::fcntl_getlk` panics on the process ID -1 that the kernel reports for an OFD lock.
-#[allow(unsafe_code)]
 fn has_shared_claim(path: &Path) -> bool {
-    let Ok(fd) = open(path, false, false) else { return false };
-    // SAFETY: all fields are integers. Zeroes mean the whole file.
-    let mut lock: libc::flock = unsafe { std::mem::zeroed() };
-    lock.l_type = libc::c_short::try_from(libc::F_WRLCK).unwrap_or(0);
-    // SAFETY: the command reads and writes one `flock`, which outlives the call.
-    let result = unsafe { libc::fcntl(fd.as_raw_fd(), libc::F_OFD_GETLK, &raw mut lock) };
-    result == 0 && i32::from(lock.l_type) == libc::F_RDLCK
+    open(path, false, false).and_then(ofd::has_shared_lock).unwrap_or(false)
 }
 
 /// The backing file of a loop device, or of a partition of one, and the range of it that the device covers.

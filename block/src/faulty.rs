@@ -14,17 +14,8 @@ pub(crate) struct InjectedFault {
     pub operation: Operation,
     /// How many requests of this kind still succeed, counted from when the fault is set.
     pub after: u64,
-    /// Whether one request fails or all from then on.
-    pub lasts: Lasts,
-}
-
-/// How long a fault lasts.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Lasts {
-    /// One request fails.
-    Once,
-    /// Every request of the kind fails from then on.
-    Forever,
+    /// Every request of the kind fails from then on, and not only one.
+    pub lasts: bool,
 }
 
 /// How many requests of one kind there were, failed ones included.
@@ -95,19 +86,14 @@ impl FaultyDevice {
         Self { inner, state: Arc::default() }
     }
 
-    /// Adds a fault to the existing ones.
-    pub(crate) fn set(&self, fault: InjectedFault) {
-        self.state.lock().faults.push(fault);
-    }
-
     /// The `n`th request of this kind from now on fails, counted from 0, and no other.
     pub fn fail_nth(&self, operation: Operation, n: u64) {
-        self.set(InjectedFault { operation, after: n, lasts: Lasts::Once });
+        self.state.lock().faults.push(InjectedFault { operation, after: n, lasts: false });
     }
 
     /// The `n`th request of this kind from now on fails, counted from 0, and all that follow.
     pub fn fail_from(&self, operation: Operation, n: u64) {
-        self.set(InjectedFault { operation, after: n, lasts: Lasts::Forever });
+        self.state.lock().faults.push(InjectedFault { operation, after: n, lasts: true });
     }
 
     /// Removes all faults.
@@ -138,7 +124,7 @@ impl FaultyDevice {
                 return true;
             }
             fails = true;
-            fault.lasts == Lasts::Forever
+            fault.lasts
         });
         let count = state.counts.of_mut(operation);
         count.requests += 1;

@@ -93,11 +93,7 @@ impl BlockDevice for MemDevice {
             self.geometry.check(Operation::Discard, offset_bytes, len_bytes)?;
             let first = offset_bytes.div_ceil(CHUNK_BYTES);
             let end = (offset_bytes + len_bytes) / CHUNK_BYTES;
-            let mut chunks = self.chunks.lock();
-            let discarded: Vec<u64> = chunks.range(first..end.max(first)).map(|(index, _)| *index).collect();
-            for index in discarded {
-                chunks.remove(&index);
-            }
+            self.chunks.lock().extract_if(first..end.max(first), |_, _| true).for_each(drop);
             Ok(())
         })
     }

@@ -77,6 +77,13 @@ pub fn is_part_locked(file: impl AsFd, part: Range) -> io::Result<bool> {
     Ok(i32::from(conflict.l_type) != libc::F_UNLCK)
 }
 
+/// Whether the first lock that another open file description holds on the file is shared.
+pub(crate) fn has_shared_lock(file: impl AsFd) -> io::Result<bool> {
+    // `rustix::process::fcntl_getlk` panics on the process ID -1 that the kernel reports for an OFD lock.
+    let conflict = fcntl_lock(&file, libc::F_OFD_GETLK, LockType::Exclusive, Range::WHOLE)?;
+    Ok(i32::from(conflict.l_type) == libc::F_RDLCK)
+}
+
 fn fcntl_lock(file: &impl AsFd, command: libc::c_int, lock: LockType, part: Range) -> io::Result<libc::flock> {
     let kind = match lock {
         LockType::Shared => libc::F_RDLCK,

@@ -13,7 +13,7 @@ use rustix::io::Errno;
 use crate::device::{BUFFER_ALIGN_BYTES, BlockDevice, Geometry, IoBuf};
 use crate::flushes::{self, DroppedFlushes};
 use crate::raw::{Medium, RawDevice, RawFile};
-use crate::sys::{self, DirectIo};
+use crate::sys;
 use crate::vhdx::{self, VhdxError};
 
 /// Sector size of an image file, in bytes.
@@ -370,11 +370,9 @@ fn open_file(
     let durable = (is_cached && !options.read_only).then(|| sys::open_again(&fd)).transpose();
     let durable = durable.map_err(failed("reopening"))?;
     let mut file = RawFile::new(fd, Medium::File, geometry);
-    if let Some(direct) = direct.filter(try_enable_direct_io) {
-        file = file.with_direct_fd(direct);
-    }
+    file.direct = direct.filter(try_enable_direct_io).map(Arc::new);
     if let Some(durable) = durable {
-        file = file.with_durable_fd(durable);
+        file.durable = Arc::new(durable);
     }
     let raw = RawDevice::start(file, options.io_uring).map_err(|source| threads_error(path, source))?;
     if is_vhdx {
@@ -387,12 +385,7 @@ fn open_file(
 /// Enables direct I/O if it works for single sectors, and returns whether it does. Images have sectors of 512 bytes
 /// regardless of the underlying disk, so that they are portable between hosts.
 fn try_enable_direct_io(fd: &OwnedFd) -> bool {
-    match sys::direct_io(fd) {
-        DirectIo::None => return false,
-        DirectIo::AlignedTo(bytes) if bytes > FILE_SECTOR_BYTES => return false,
-        DirectIo::AlignedTo(_) | DirectIo::Unknown => {}
-    }
-    if sys::set_direct(fd, true).is_err() {
+    if !sys::may_support_direct_io(fd, FILE_SECTOR_BYTES) || sys::set_direct(fd, true).is_err() {
         return false;
     }
     // The filesystem may accept the flag and still refuse the first request.

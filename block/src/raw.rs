@@ -59,11 +59,11 @@ enum Reads {
 pub(crate) struct RawFile {
     pub(crate) fd: Arc<OwnedFd>,
     /// An `O_DIRECT` descriptor of the same file for long writes, if `fd` uses the page cache.
-    direct: Option<Arc<OwnedFd>>,
+    pub(crate) direct: Option<Arc<OwnedFd>>,
     /// The descriptor for durable writes. The kernel reports a writeback error once to each open file description. If
     /// `fd` uses the page cache, this is therefore a separate open, so that the next flush of `fd` still gets the
     /// error.
-    durable: Arc<OwnedFd>,
+    pub(crate) durable: Arc<OwnedFd>,
     /// The writeback errors of the backing file, if this is a loop device.
     writeback_errors: Option<WritebackErrors>,
     /// How many of these errors a flush has reported.
@@ -92,18 +92,6 @@ impl RawFile {
             size_bytes: AtomicU64::new(geometry.size_bytes),
             discard_refused: AtomicBool::new(false),
         }
-    }
-
-    /// Sends long writes through `direct`, an `O_DIRECT` descriptor of the same file.
-    pub(crate) fn with_direct_fd(mut self, direct: OwnedFd) -> Self {
-        self.direct = Some(Arc::new(direct));
-        self
-    }
-
-    /// Sends durable writes through `durable`, another descriptor of the same file.
-    pub(crate) fn with_durable_fd(mut self, durable: OwnedFd) -> Self {
-        self.durable = Arc::new(durable);
-        self
     }
 
     /// Selects the descriptor for a write. A long write gains nothing from the page cache and need not be copied to it.
@@ -288,11 +276,7 @@ pub(crate) fn finish<T, E: Into<io::Error>>(
 impl Drop for RawDevice {
     fn drop(&mut self) {
         // The ring passes unfinished reads to the writer threads, so it must stop first.
-        match std::mem::replace(&mut self.reads, Reads::Closed) {
-            Reads::Ring(ring) => drop(ring),
-            Reads::Threads(pool) => drop(pool),
-            Reads::Closed => {}
-        }
+        self.reads = Reads::Closed;
         self.writers.close();
         self.read_window.drain();
         self.write_window.drain();

@@ -27,17 +27,6 @@ const PUNCH_PROBE_OFFSET_BYTES: u64 = 1 << 42;
 /// The most bytes that `zero_range` writes if it cannot punch a hole. A corrupt VHDX log may specify any length.
 const ZEROES_WRITTEN_MAX_BYTES: u64 = 1 << 30;
 
-/// The direct I/O support that statx(2) reports for a file.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum DirectIo {
-    /// The kernel or the filesystem does not report it.
-    Unknown,
-    /// Not supported.
-    None,
-    /// Offsets and lengths are multiples of this many bytes.
-    AlignedTo(u32),
-}
-
 /// Fills the whole of `buf`.
 pub(crate) fn read_full(fd: &OwnedFd, buf: &mut [u8], offset_bytes: u64) -> Result<(), Errno> {
     let mut done = 0;
@@ -184,19 +173,12 @@ pub(crate) fn file_block_bytes(fd: &OwnedFd) -> Result<u32, Errno> {
     Ok(u32::try_from(rustix::fs::fstat(fd)?.st_blksize).unwrap_or(4096))
 }
 
-/// Queries the direct I/O support of a file.
-pub(crate) fn direct_io(fd: &OwnedFd) -> DirectIo {
-    let Ok(stat) = rustix::fs::statx(fd, c"", AtFlags::EMPTY_PATH, StatxFlags::DIOALIGN) else {
-        return DirectIo::Unknown;
-    };
-    if StatxFlags::from_bits_retain(stat.stx_mask).contains(StatxFlags::DIOALIGN) {
-        match stat.stx_dio_offset_align {
-            0 => DirectIo::None,
-            bytes => DirectIo::AlignedTo(bytes),
-        }
-    } else {
-        DirectIo::Unknown
-    }
+/// False if statx(2) rules out direct I/O in units of `sector_bytes`. Some kernels and filesystems do not report it.
+pub(crate) fn may_support_direct_io(fd: &OwnedFd, sector_bytes: u32) -> bool {
+    let Ok(stat) = rustix::fs::statx(fd, c"", AtFlags::EMPTY_PATH, StatxFlags::DIOALIGN) else { return true };
+    let is_reported = StatxFlags::from_bits_retain(stat.stx_mask).contains(StatxFlags::DIOALIGN);
+    // An alignment of 0 means that there is no direct I/O.
+    !is_reported || (1..=sector_bytes).contains(&stat.stx_dio_offset_align)
 }
 
 /// Sets or clears `O_DIRECT` on this descriptor.

@@ -1,7 +1,7 @@
 //! Creates `.vhdx` files.
 
 use std::fs::File;
-use std::io::Write as _;
+use std::io::{BufWriter, Seek, SeekFrom, Write};
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::Path;
 
@@ -113,7 +113,8 @@ fn reserve(file: &File, at: u64, len_bytes: u64) -> Result<(), VhdxError> {
 }
 
 fn write_full_table(file: &File, disk: DiskParameters, payload_at: u64) -> Result<(), VhdxError> {
-    let mut writer = std::io::BufWriter::new(TableWriter { file, offset_bytes: BAT_OFFSET_BYTES });
+    let mut writer = BufWriter::new(file);
+    writer.seek(SeekFrom::Start(BAT_OFFSET_BYTES)).map_err(io("writing the block table"))?;
     let mut next_entry = 0;
     for block in 0..disk.blocks() {
         // An entry for a sector bitmap, which this kind of disk does not have.
@@ -126,23 +127,6 @@ fn write_full_table(file: &File, disk: DiskParameters, payload_at: u64) -> Resul
     }
     debug_assert_eq!(next_entry * BAT_ENTRY_BYTES, disk.bat_bytes());
     writer.flush().map_err(io("writing the block table"))
-}
-
-struct TableWriter<'a> {
-    file: &'a File,
-    offset_bytes: u64,
-}
-
-impl std::io::Write for TableWriter<'_> {
-    fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
-        let count = self.file.write_at(bytes, self.offset_bytes)?;
-        self.offset_bytes += count as u64;
-        Ok(count)
-    }
-
-    fn flush(&mut self) -> std::io::Result<()> {
-        Ok(())
-    }
 }
 
 fn header(sequence: u64) -> RawHeader {
