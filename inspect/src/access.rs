@@ -246,7 +246,7 @@ fn list(nodes: &[String]) -> String {
 async fn foreign_content(path: &Path, device: &dyn BlockDevice) -> Option<String> {
     fs_core::mount::read_superblock(device).await.err()?;
     let name = match probe::content(path, device).await.ok()? {
-        Content::Unidentified => mkfs::signature::find(device).await.ok()?.first()?.name.to_owned(),
+        Content::Unidentified => mkfs::signature::find(device).await.ok()?.first()?.to_string(),
         content => content.description()?.to_owned(),
     };
     (!["gfs2", "lunfs"].contains(&name.to_lowercase().as_str())).then_some(name)

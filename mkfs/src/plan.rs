@@ -177,16 +177,6 @@ impl Plan {
         })
     }
 
-    /// Blocks in use of the resource group with this number.
-    #[cfg(test)]
-    pub(crate) fn used_in_rgrp(&self, number: u64) -> u64 {
-        match number.cmp(&u64::from(self.journals)) {
-            std::cmp::Ordering::Less => self.node_files.blocks(),
-            std::cmp::Ordering::Equal => self.shared_files.blocks(),
-            std::cmp::Ordering::Greater => 0,
-        }
-    }
-
     /// Blocks that are free in a new volume.
     #[must_use]
     pub fn free_blocks(&self) -> u64 {

@@ -32,7 +32,12 @@ fn check_layout(plan: &Plan) {
     for number in (0..rgrps.count().min(200)).chain([rgrps.count() - 1]) {
         let place = rgrps.place(number).unwrap();
         assert!((place.addr.0 * block).is_multiple_of(ALIGN_BYTES));
-        assert!(plan.used_in_rgrp(number) <= u64::from(place.data), "group {number}");
+        let used = match number.cmp(&u64::from(plan.journals)) {
+            std::cmp::Ordering::Less => plan.node_files.blocks(),
+            std::cmp::Ordering::Equal => plan.shared_files.blocks(),
+            std::cmp::Ordering::Greater => 0,
+        };
+        assert!(used <= u64::from(place.data), "group {number}");
         if let Some(next) = rgrps.place(number + 1) {
             assert!(place.end() <= next.addr);
         }

@@ -128,12 +128,8 @@ fn equal_parts(blocks: u64, count: u64, unit: u64) -> Option<Vec<(u64, u64)>> {
     let units = blocks / unit;
     let small = units.checked_div(count)?;
     let larger = units.checked_rem(count)?;
-    Some(
-        vec![(larger, (small + 1) * unit), (count - larger, small * unit)]
-            .into_iter()
-            .filter(|(n, _)| *n > 0)
-            .collect(),
-    )
+    let parts = [(larger, (small + 1) * unit), (count - larger, small * unit)];
+    Some(parts.into_iter().filter(|(n, _)| *n > 0).collect())
 }
 
 #[cfg(test)]

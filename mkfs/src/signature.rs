@@ -5,15 +5,6 @@
 use block::device::{BlockDevice, DeviceError, IoBuf};
 use fs_core::format::superblock;
 
-/// The signature of existing content.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Signature {
-    /// The common name of the format.
-    pub name: &'static str,
-    /// The offset of the signature, in bytes from the start of the device.
-    pub offset_bytes: u64,
-}
-
 /// The number of bytes that are examined at the start of a device.
 const HEAD_BYTES: u64 = 272 << 10;
 /// The number of bytes that are examined at the end of a device.
@@ -72,23 +63,21 @@ const ZFS_STEP: usize = 1024;
 /// The magic number of a Linux RAID superblock at the end of the device, in both byte orders.
 const RAID_MAGIC: [[u8; 4]; 2] = [[0xfc, 0x4e, 0x2b, 0xa9], [0xa9, 0x2b, 0x4e, 0xfc]];
 
-/// The signatures at the start and at the end of `device`, one for each format.
+/// The common name of each format that has a signature at the start or at the end of `device`.
 ///
 /// # Errors
 /// A read has failed.
-pub async fn find(device: &dyn BlockDevice) -> Result<Vec<Signature>, DeviceError> {
+pub async fn find(device: &dyn BlockDevice) -> Result<Vec<&'static str>, DeviceError> {
     let size = device.geometry().size_bytes;
     let head = read(device, 0, HEAD_BYTES.min(size)).await?;
     let tail_at = size.saturating_sub(TAIL_BYTES) / UNIT_BYTES * UNIT_BYTES;
     let tail = read(device, tail_at, size - tail_at).await?;
-    let mut found = in_head(&head);
-    found.extend(in_tail(&tail, tail_at, size));
-    let mut seen = Vec::new();
-    found.retain(|signature| {
-        let is_new = !seen.contains(&signature.name);
-        seen.push(signature.name);
-        is_new
-    });
+    let mut found = Vec::new();
+    for name in in_head(&head).into_iter().chain(in_tail(&tail, tail_at, size)) {
+        if !found.contains(&name) {
+            found.push(name);
+        }
+    }
     Ok(found)
 }
 
@@ -100,22 +89,21 @@ fn has(bytes: &[u8], offset: usize, magic: &[u8]) -> bool {
     bytes.get(offset..).is_some_and(|rest| rest.starts_with(magic))
 }
 
-fn in_head(head: &[u8]) -> Vec<Signature> {
-    let at = |name, offset: usize| Signature { name, offset_bytes: offset as u64 };
+fn in_head(head: &[u8]) -> Vec<&'static str> {
     let rows = AT_START.iter().filter(|(_, offset, magic)| has(head, *offset, magic));
-    let mut found: Vec<Signature> = rows.map(|(name, offset, _)| at(name, *offset)).collect();
+    let mut found: Vec<_> = rows.map(|(name, ..)| *name).collect();
     let superblock_at = usize::try_from(superblock::OFFSET_BYTES).unwrap_or(0);
     if has(head, superblock_at, &[0x01, 0x16, 0x19, 0x70, 0, 0, 0, 1]) {
         let ours = superblock::LOCK_PROTOCOL.as_bytes();
         let protocol = superblock_at + core::mem::offset_of!(superblock::RawSuperblock, lock_proto);
-        found.push(at(if has(head, protocol, ours) { "lunfs" } else { "GFS2" }, superblock_at));
+        found.push(if has(head, protocol, ours) { "lunfs" } else { "GFS2" });
     }
     if is_zfs_label(head) {
-        found.push(at("ZFS", ZFS_UBERBLOCKS.start));
+        found.push("ZFS");
     }
     // FAT and NTFS boot sectors end like an MBR, and GPT disks have a protective MBR.
     if found.is_empty() && is_partition_table(head) {
-        found.push(at("MBR partition table", 510));
+        found.push("MBR partition table");
     }
     found
 }
@@ -133,33 +121,24 @@ fn is_partition_table(head: &[u8]) -> bool {
     entries.iter().any(is_used) && !entries.iter().any(is_odd)
 }
 
-fn in_tail(tail: &[u8], tail_at: u64, size: u64) -> Vec<Signature> {
-    let has_at = |offset: Option<u64>, magic: &[u8]| {
-        let within = offset.and_then(|offset| usize::try_from(offset.checked_sub(tail_at)?).ok());
-        within.is_some_and(|within| has(tail, within, magic))
-    };
+fn in_tail(tail: &[u8], tail_at: u64, size: u64) -> Vec<&'static str> {
+    let from = |offset: Option<u64>| tail.get(usize::try_from(offset?.checked_sub(tail_at)?).ok()?..);
     let mut found = Vec::new();
-    for sector in [512, 4096] {
-        let offset = size.checked_sub(sector);
-        if has_at(offset, b"EFI PART") {
-            found.extend(offset.map(|offset_bytes| Signature { name: "GPT partition table", offset_bytes }));
-        }
+    let mut last_sectors = [512, 4096].into_iter().filter_map(|sector| from(size.checked_sub(sector)));
+    if last_sectors.any(|sector| sector.starts_with(b"EFI PART")) {
+        found.push("GPT partition table");
     }
     // A version 1.0 superblock is 8 KiB or more before the end, a version 0.90 one in the last whole 64 KiB.
     let version_1 = (size / 512).checked_sub(16).map(|sector| (sector & !7) * 512);
     let version_0 = (size & !0xffff).checked_sub(0x1_0000);
-    for offset in [version_1, version_0] {
-        if RAID_MAGIC.iter().any(|magic| has_at(offset, magic)) {
-            found.extend(offset.map(|offset_bytes| Signature { name: "Linux RAID member", offset_bytes }));
-        }
+    let is_raid = |superblock: &[u8]| RAID_MAGIC.iter().any(|magic| superblock.starts_with(magic));
+    if [version_1, version_0].into_iter().filter_map(from).any(is_raid) {
+        found.push("Linux RAID member");
     }
     // Two labels of 256 KiB end where the device's last whole 256 KiB end.
     let labels_end = size & !0x3_ffff;
-    for label_at in [labels_end.checked_sub(512 << 10), labels_end.checked_sub(256 << 10)].into_iter().flatten() {
-        let within = label_at.checked_sub(tail_at).and_then(|within| usize::try_from(within).ok());
-        if within.and_then(|within| tail.get(within..)).is_some_and(is_zfs_label) {
-            found.push(Signature { name: "ZFS", offset_bytes: label_at });
-        }
+    if [512 << 10, 256 << 10].into_iter().filter_map(|before| from(labels_end.checked_sub(before))).any(is_zfs_label) {
+        found.push("ZFS");
     }
     found
 }

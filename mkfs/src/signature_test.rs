@@ -30,7 +30,7 @@ fn disk(parts: &[(u64, &[u8])]) -> MemDevice {
 }
 
 fn names(device: &MemDevice) -> Vec<&'static str> {
-    now(find(device)).unwrap().iter().map(|signature| signature.name).collect()
+    now(find(device)).unwrap()
 }
 
 #[test]

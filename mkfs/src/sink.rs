@@ -22,7 +22,6 @@ pub(crate) struct Sink<'a> {
     /// The device offset of `buffer`, in bytes.
     offset: u64,
     written_bytes: u64,
-    writes: u64,
 }
 
 impl<'a> Sink<'a> {
@@ -35,7 +34,6 @@ impl<'a> Sink<'a> {
             buffer: IoBuf::with_capacity(WRITE_BYTES_MAX),
             offset: 0,
             written_bytes: 0,
-            writes: 0,
         }
     }
 
@@ -56,11 +54,6 @@ impl<'a> Sink<'a> {
         self.written_bytes
     }
 
-    /// The number of writes submitted to the device so far.
-    pub(crate) const fn writes(&self) -> u64 {
-        self.writes
-    }
-
     async fn submit(&mut self) -> Result<(), DeviceError> {
         if self.buffer.is_empty() {
             return Ok(());
@@ -73,7 +66,6 @@ impl<'a> Sink<'a> {
         let next = self.spare.pop().unwrap_or_else(|| IoBuf::with_capacity(WRITE_BYTES_MAX));
         let full = std::mem::replace(&mut self.buffer, next);
         self.written_bytes += full.len() as u64;
-        self.writes += 1;
         self.in_flight.push(self.device.write(self.offset, full, Durability::Cached));
         // A write starts when it is polled for the first time; the next blocks are made while it runs.
         while let Some(Some(done)) = poll_immediate(self.in_flight.next()).await {

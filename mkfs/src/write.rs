@@ -61,8 +61,6 @@ pub struct Progress {
 pub struct Report {
     /// Bytes written to the device.
     pub written_bytes: u64,
-    /// The number of write requests for the resource groups and files.
-    pub writes: u64,
     /// The device was discarded.
     pub discarded: bool,
 }
@@ -128,7 +126,7 @@ async fn make(
     writer.sink.finish().await.map_err(failed("flushing the device"))?;
     let heads = write_head(device, plan, identity).await.map_err(failed("writing the superblock"))?;
     let cleared = if discards { first_bytes + start_bytes } else { start_bytes };
-    Ok(Report { written_bytes: writer.sink.written_bytes() + heads + cleared, writes: writer.sink.writes(), discarded })
+    Ok(Report { written_bytes: writer.sink.written_bytes() + heads + cleared, discarded })
 }
 
 /// Writes zeroes and makes them durable.

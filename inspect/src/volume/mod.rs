@@ -85,8 +85,7 @@ impl Volume {
 /// The error for an invalid superblock. If the magic number is missing, it names the other signatures on the device.
 async fn not_a_volume(device: &dyn BlockDevice, error: FsError) -> anyhow::Error {
     let is_other = matches!(error, FsError::Corrupt { kind: CorruptKind::BadMagic { .. }, .. });
-    let found = if is_other { mkfs::signature::find(device).await.unwrap_or_default() } else { Vec::new() };
-    let names: Vec<_> = found.iter().map(|signature| signature.name).collect();
+    let names = if is_other { mkfs::signature::find(device).await.unwrap_or_default() } else { Vec::new() };
     let context = match (is_other, names.is_empty()) {
         (false, _) => "the superblock at byte 65536 is invalid".to_owned(),
         (true, true) => "not a lunfs or GFS2 volume (no superblock at byte 65536)".to_owned(),

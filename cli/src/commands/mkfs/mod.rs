@@ -124,8 +124,7 @@ pub(super) async fn existing_data(
     device: &dyn BlockDevice,
     content: &Content,
 ) -> Result<Vec<String>, DeviceError> {
-    let signatures = signature::find(device).await?;
-    let mut found: Vec<String> = signatures.iter().map(|signature| signature.name.to_owned()).collect();
+    let mut found: Vec<String> = signature::find(device).await?.into_iter().map(str::to_owned).collect();
     // blkid would only repeat the built-in table's result under another name.
     if found.is_empty() || matches!(content, Content::Image(_)) {
         found.extend(content.description().map(str::to_owned));
