@@ -12,7 +12,7 @@ use zerocopy::IntoBytes;
 
 use super::report::{StaleChecksums, Watch};
 use super::rule::Finding;
-use super::{Options, check, threads};
+use super::{Options, check};
 use crate::disk::WRITES_MAX;
 use crate::error::FsError;
 use crate::format::geometry::ClusterArea;
@@ -43,9 +43,7 @@ pub(crate) async fn find_stale(
     let (sender, found) = tokio::sync::oneshot::channel();
     let find = move || {
         let deadline = Deadline(env, end);
-        threads::block_on(async {
-            _ = sender.send(check(device, Options::default(), &deadline).await.stale_checksums)
-        });
+        _ = sender.send(pollster::block_on(check(device, Options::default(), &deadline)).stale_checksums);
     };
     std::thread::Builder::new().name("lunfs-check".to_owned()).spawn(find).ok()?;
     found.await.ok()?

@@ -56,26 +56,14 @@ pub(super) async fn check(checker: &VolumeChecker<'_>, journals: &[InodeNo]) -> 
 async fn check_one(checker: &VolumeChecker<'_>, jid: u32, ino: InodeNo) -> Option<Head> {
     let (dinode, _) = system::read_inode(checker, ino).await?;
     system::is_regular(checker, &dinode, "journal");
-    let map = match journal_map(checker, jid, &dinode).await {
-        Ok(map) => map,
-        Err(error) => {
-            report(checker, ino.addr(), &error);
-            return None;
-        }
-    };
+    let failed = |error: &FsError| report(checker, ino.addr(), error);
+    let map = journal_map(checker, jid, &dinode).await.inspect_err(failed).ok()?;
     check_headers(checker, &map).await;
-    match head::find(checker.reader.device(), &map).await {
-        Ok(head) => {
-            if !head.header.is_clean() {
-                check_dirty(checker, &map, head).await;
-            }
-            Some(head)
-        }
-        Err(error) => {
-            report(checker, ino.addr(), &error);
-            None
-        }
+    let head = head::find(checker.reader.device(), &map).await.inspect_err(failed).ok()?;
+    if !head.header.is_clean() {
+        check_dirty(checker, &map, head).await;
     }
+    Some(head)
 }
 
 /// Maps the blocks of a journal, and checks that it has a valid size and no hole.

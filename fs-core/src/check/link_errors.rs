@@ -47,13 +47,8 @@ struct Suspect {
 struct SuspectTable {
     buckets: BTreeSet<(usize, usize)>,
     suspects: Mutex<BTreeMap<u64, Suspect>>,
-    dangling: Mutex<Vec<DanglingEntry>>,
-}
-
-/// An entry whose target is no inode of the table.
-struct DanglingEntry {
-    finding: Finding,
-    target: u64,
+    /// The entries whose target is no inode of the table, each with that target.
+    dangling: Mutex<Vec<(Finding, u64)>>,
 }
 
 /// Reports the wrong entries and link counts of the inodes in all buckets with a nonzero sum.
@@ -142,7 +137,7 @@ impl SuspectTable {
             let finding = finding(Rule::EntryDangling { target: entry.target });
             let mut dangling = self.dangling.lock();
             if dangling.len() < DANGLING_MAX {
-                dangling.push(DanglingEntry { finding, target: entry.target });
+                dangling.push((finding, entry.target));
             } else {
                 checker.tally.report(&finding);
             }
@@ -171,10 +166,9 @@ impl SuspectTable {
 
     /// Reports the errors that the table reveals.
     async fn report_errors(self, checker: &VolumeChecker<'_>, all_readable: bool) {
-        for dangling in self.dangling.into_inner() {
-            let rule = dangling_cause(checker, dangling.target).await;
-            if let Some(rule) = rule {
-                checker.tally.report(&Finding { rule, ..dangling.finding });
+        for (finding, target) in self.dangling.into_inner() {
+            if let Some(rule) = dangling_cause(checker, target).await {
+                checker.tally.report(&Finding { rule, ..finding });
             }
         }
         for (ino, suspect) in self.suspects.into_inner() {

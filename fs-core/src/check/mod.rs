@@ -169,13 +169,8 @@ impl<'a> VolumeChecker<'a> {
         if let (Some(marker), Some(first)) = (&marker, loaded_groups.first()) {
             superblock::check_gap(marker, first.map.location.addr, self.reader.size(), &self.tally);
         }
-        let counts = loaded_groups.iter().all(|group| group.map.is_readable).then(|| {
-            loaded_groups.iter().fold(StatfsDelta::default(), |sum, group| StatfsDelta {
-                total: sum.total.saturating_add(group.counts.total),
-                free: sum.free.saturating_add(group.counts.free),
-                dinodes: sum.dinodes.saturating_add(group.counts.dinodes),
-            })
-        });
+        let total = loaded_groups.iter().map(|group| group.counts).fold(StatfsDelta::default(), StatfsDelta::plus);
+        let counts = loaded_groups.iter().all(|group| group.map.is_readable).then_some(total);
         for group in loaded_groups {
             self.igenerations.push(group.igeneration);
             self.map.groups.push(group.map);
@@ -198,18 +193,16 @@ impl<'a> VolumeChecker<'a> {
 
     /// Reads the resource groups. Returns `None`, with a finding, if the resource index is unusable.
     async fn read_groups(&self, system: &SystemDirectories) -> Option<Vec<LoadedGroup>> {
-        let master = self.superblock.master.addr();
-        let missing = || {
-            self.tally.report_at(master, CorruptKind::SystemFileMissing { name: "rindex" });
+        let found = match system.rindex() {
+            Some(ino) => system::read_inode(self, ino).await,
+            None => {
+                // Reread the master directory to find out whether it is the cause.
+                self.check_master_dinode().await;
+                None
+            }
         };
-        let Some(ino) = system.rindex() else {
-            // Reread the master directory to find out whether it is the cause.
-            self.check_master_dinode().await;
-            missing();
-            return None;
-        };
-        let Some((rindex, _)) = system::read_inode(self, ino).await else {
-            missing();
+        let Some((rindex, _)) = found else {
+            self.tally.report_at(self.superblock.master.addr(), CorruptKind::SystemFileMissing { name: "rindex" });
             return None;
         };
         system::is_regular(self, &rindex, "rindex");

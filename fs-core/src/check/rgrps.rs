@@ -34,12 +34,9 @@ pub(super) async fn read_index(reader: &Reader, rindex: &Dinode, tally: &Tally<'
     let entry_bytes = RINDEX_ENTRY_BYTES as u64;
     // Limit the entries to the groups that fit on the device, so that a wrong size costs no memory.
     let size_max = (reader.block_count() / RGRP_BLOCKS_MIN).saturating_mul(entry_bytes);
-    if rindex.size == 0 || !rindex.size.is_multiple_of(entry_bytes) || rindex.size > size_max {
-        tally.report_at(at, CorruptKind::RindexSize { size: rindex.size });
-        return None;
-    }
     let size = reader.size();
-    if rindex.is_stuffed() && rindex.size > size.stuffed_bytes_max() as u64 {
+    let overflows_dinode = rindex.is_stuffed() && rindex.size > size.stuffed_bytes_max() as u64;
+    if rindex.size == 0 || !rindex.size.is_multiple_of(entry_bytes) || rindex.size > size_max || overflows_dinode {
         tally.report_at(at, CorruptKind::RindexSize { size: rindex.size });
         return None;
     }
@@ -48,13 +45,8 @@ pub(super) async fn read_index(reader: &Reader, rindex: &Dinode, tally: &Tally<'
     let piece_bytes = INDEX_BLOCKS * size.bytes_u64();
     for first in (0..rindex.size.div_ceil(piece_bytes)).map(|piece| piece * INDEX_BLOCKS) {
         let len = piece_bytes.min(rindex.size - (first << size.shift()));
-        let content = match read_index_piece(reader, rindex, first, len).await {
-            Ok(content) => content,
-            Err((addr, rule)) => {
-                tally.report_at(addr, rule);
-                return None;
-            }
-        };
+        let content = read_index_piece(reader, rindex, first, len).await;
+        let content = content.map_err(|(addr, rule)| tally.report_at(addr, rule)).ok()?;
         let mut is_valid = true;
         for entry in content.as_chunks::<RINDEX_ENTRY_BYTES>().0 {
             match parse_entry(reader, at, entry, locations.last()) {

@@ -1,18 +1,8 @@
 //! Runs copies of an async task on several threads. Block devices need no runtime, so neither does this.
 
-use std::pin::pin;
-use std::sync::Arc;
-use std::task::{Context, Poll, Wake, Waker};
-use std::thread::{self, Thread};
+use std::thread;
 
-/// Wakes a thread that waits for a future.
-struct Unpark(Thread);
-
-impl Wake for Unpark {
-    fn wake(self: Arc<Self>) {
-        self.0.unpark();
-    }
-}
+use pollster::block_on;
 
 /// Runs the future from `task` on each of `count` threads, and returns when all have ended. If `count` is 1 or no
 /// thread starts, the caller's executor runs it once.
@@ -29,14 +19,6 @@ pub(super) async fn run<F: Future<Output = ()>>(count: usize, task: impl Fn() ->
         });
     if !has_run {
         task().await;
-    }
-}
-
-pub(super) fn block_on(future: impl Future<Output = ()>) {
-    let mut future = pin!(future);
-    let waker = Waker::from(Arc::new(Unpark(thread::current())));
-    while future.as_mut().poll(&mut Context::from_waker(&waker)) == Poll::Pending {
-        thread::park();
     }
 }
 

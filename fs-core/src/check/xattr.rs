@@ -10,19 +10,14 @@ use crate::error::CorruptKind;
 use crate::format::dinode::flags;
 use crate::format::indirect::{self, FIRST_IN_INDIRECT};
 use crate::format::meta::{self, BlockKind};
-use crate::format::xattr::{Namespace, RawXattrHeader, VALUE_BYTES_MAX};
+use crate::format::xattr::{FORMAT_WITH_TRUSTED, HEADER_BYTES, KIND_FREE, Namespace, RawXattrHeader, VALUE_BYTES_MAX};
 use crate::types::BlockAddr;
 use crate::xattr::acl::{self, Acl};
 
-/// Size of a record's header, in bytes.
-const HEADER_BYTES: usize = size_of::<RawXattrHeader>();
 /// Flag of the last record.
 const LAST: u8 = 1;
-/// Type of a record that is not in use.
-const UNUSED: u8 = 0;
-/// Greatest type, and the first format that has it.
+/// Greatest type.
 const TRUSTED: u8 = 4;
-const TRUSTED_FORMAT: u32 = 1802;
 
 /// Checks the blocks that `di_eattr` references.
 pub(super) async fn check(walk: &mut InodeWalk<'_>) {
@@ -105,9 +100,11 @@ async fn check_records(walk: &mut InodeWalk<'_>, addr: BlockAddr, block: &[u8]) 
         if (raw.flags & LAST != 0) != is_last {
             walk.report_at(addr, Rule::XattrLast { offset });
         }
-        let has_value = raw.kind != UNUSED && check_used_record(walk, addr, offset, raw, record);
+        let has_value = raw.kind != KIND_FREE && check_used_record(walk, addr, offset, raw, record);
         // A free record still owns the blocks that it points to: deleting the inode frees them.
-        if raw.kind == UNUSED && raw.num_ptrs > 0 && pointers_start(raw) + 8 * usize::from(raw.num_ptrs) > record.len()
+        if raw.kind == KIND_FREE
+            && raw.num_ptrs > 0
+            && pointers_start(raw) + 8 * usize::from(raw.num_ptrs) > record.len()
         {
             walk.report_at(addr, CorruptKind::XattrFit { offset });
         }
@@ -174,7 +171,7 @@ fn check_used_record(
 }
 
 fn check_kind(walk: &InodeWalk<'_>, addr: BlockAddr, offset: usize, raw: &RawXattrHeader) {
-    let too_new = raw.kind == TRUSTED && walk.checker.superblock.fs_format < TRUSTED_FORMAT;
+    let too_new = raw.kind == TRUSTED && walk.checker.superblock.fs_format < FORMAT_WITH_TRUSTED;
     if raw.kind > TRUSTED || too_new {
         walk.report_at(addr, Rule::XattrKind { offset, kind: raw.kind });
     }

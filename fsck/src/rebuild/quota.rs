@@ -26,14 +26,6 @@ const INITIAL_RECORDS: [u64; 2] = [user_record(0), group_record(0)];
 /// The usage in those records: the empty root directory takes one block.
 const INITIAL_USAGE_BLOCKS: i64 = 1;
 
-/// The result of [`clear_changes`].
-pub(super) struct ClearedChanges {
-    /// The size of the file's tree.
-    pub(super) blocks: u64,
-    /// The file held changes of users or groups, which shows that their quotas are in use.
-    pub(super) had_changes: bool,
-}
-
 /// Whether a limit was ever set or usage ever counted. Otherwise the usage is outdated by design.
 pub(crate) fn is_in_use(disk: &Disk<'_>, quota: &Inode) -> bool {
     let tree = Tree::read(disk, &|addr| disk.is_inside(addr), quota, quota.dinode.height);
@@ -72,8 +64,9 @@ fn is_of_user_or_group(change: &RawQuotaChange) -> bool {
     change.flags != 0 || !is_directory(group_record(change.id.get()))
 }
 
-/// Empties a change file. Its changes are not needed, because [`repair`] recomputes the usage.
-pub(super) fn clear_changes(pass: &mut Pass<'_>, inode: &mut Inode, old: &Tree) -> Result<ClearedChanges> {
+/// Empties a change file. Its changes are not needed, because [`repair`] recomputes the usage. Returns the size of its
+/// tree. Sets `had_changes` if the file held changes of users or groups, which shows that their quotas are in use.
+pub(super) fn clear_changes(pass: &mut Pass<'_>, inode: &mut Inode, old: &Tree, had_changes: &mut bool) -> Result<u64> {
     let disk = pass.disk;
     let size = inode.dinode.size;
     let is_valid = (1..=QUOTA_CHANGE_BYTES_MAX).contains(&size) && size.is_multiple_of(QUOTA_CHANGE_BYTES);
@@ -86,20 +79,18 @@ pub(super) fn clear_changes(pass: &mut Pass<'_>, inode: &mut Inode, old: &Tree) 
         data.push(logical, pass.space.reuse(old.data.addr_of(logical))?);
     }
     let addrs: Vec<u64> = data.addrs().collect();
-    let mut had_changes = false;
     for (addr, image) in addrs.iter().zip(disk.read_many(&addrs)) {
         let block = image.as_deref().unwrap_or_default();
         let is_valid = disk.condition(*addr, block, BlockKind::QUOTA_CHANGE) == Condition::Valid;
         // A record with a change of zero is free, whatever ID it still holds.
         let slots = payload(block).as_chunks::<{ size_of::<RawQuotaChange>() }>().0.iter().map(|slot| slot.as_slice());
         let used: Vec<_> = slots.flat_map(RawQuotaChange::ref_from_bytes).filter(|slot| slot.change != 0).collect();
-        had_changes |= is_valid && used.iter().copied().any(is_of_user_or_group);
+        *had_changes |= is_valid && used.iter().copied().any(is_of_user_or_group);
         if !is_valid || !used.is_empty() {
             disk.write_meta(*addr, BlockKind::QUOTA_CHANGE, &mut disk.zeroes());
         }
     }
-    let blocks = tree::write(pass, inode, &data, old)?;
-    Ok(ClearedChanges { blocks, had_changes })
+    tree::write(pass, inode, &data, old)
 }
 
 /// Rewrites the quota file. Returns the size of its tree.

@@ -76,9 +76,7 @@ impl System {
             per_node.file(pass, format!("inum_range{jid}"), Risk::Safe, keep_inline(size_of::<RawInumRange>()))?;
             per_node.file(pass, format!("statfs_change{jid}"), Risk::Routine, statfs(StatfsDelta::default()))?;
             per_node.file(pass, format!("quota_change{jid}"), Risk::Routine, |pass, inode, old| {
-                let cleared = quota::clear_changes(pass, inode, old)?;
-                had_changes |= cleared.had_changes;
-                Ok(cleared.blocks)
+                quota::clear_changes(pass, inode, old, &mut had_changes)
             })?;
         }
         per_node.free_remaining(pass);
