@@ -12,12 +12,11 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime};
 
 use fs_core::types::addr::InodeNo;
-use fs_core::types::attr::{
-    Attr, Caller, DirEntry, FileKind, OpenFlags, RenameMode, SeekTarget, SetAttr, Timestamp, WriteFlags,
-};
+use fs_core::types::attr::{Attr, Caller, DirEntry, FileKind, OpenFlags, SeekTarget, SetAttr, Timestamp, WriteFlags};
 use fuse::{
-    Attributes, Entry, Errno, FuseNodeId, LookupResult, Opened, Process, Reader, Requester, Service, Session,
-    StatfsReply, Transport, TransportOptions,
+    AttributeService, Attributes, DataService, DirectoryService, Entry, EntryService, Errno, FuseNodeId, IoctlService,
+    LookupResult, Opened, Process, Reader, RenameFlags, Requester, Service, Session, SpaceService, StatfsReply,
+    Transport, TransportOptions, XattrService,
 };
 use mounts::mountinfo::FsType;
 use mounts::syscall::{self, Source};
@@ -124,9 +123,7 @@ fn entry(attr: Attr) -> Entry {
     Entry { node: FuseNodeId(attr.ino.get()), attr, valid: FOREVER, attr_valid: FOREVER }
 }
 
-impl Service for NullFs {
-    type Data = Zeroes;
-
+impl EntryService for NullFs {
     async fn lookup(&self, _: &Requester, parent: FuseNodeId, name: &[u8]) -> Result<LookupResult, Errno> {
         let tree = self.tree();
         let found = tree.entries.get(&(parent.0, name.to_vec())).and_then(|number| tree.inodes.get(number));
@@ -134,31 +131,6 @@ impl Service for NullFs {
     }
 
     fn forget(&self, _node: FuseNodeId, _count: u64) {}
-
-    async fn getattr(&self, _: &Requester, node: FuseNodeId) -> Result<Attributes, Errno> {
-        let attr = *self.tree().inodes.get(&node.0).ok_or(Errno::STALE)?;
-        Ok(Attributes { attr, valid: FOREVER })
-    }
-
-    async fn setattr(
-        &self,
-        _: &Requester,
-        node: FuseNodeId,
-        change: &SetAttr,
-        _process: Process,
-    ) -> Result<Attributes, Errno> {
-        let mut tree = self.tree();
-        let attr = tree.inodes.get_mut(&node.0).ok_or(Errno::STALE)?;
-        attr.permissions = change.permissions.unwrap_or(attr.permissions);
-        attr.uid = change.uid.unwrap_or(attr.uid);
-        attr.gid = change.gid.unwrap_or(attr.gid);
-        attr.size_bytes = change.size_bytes.unwrap_or(attr.size_bytes);
-        Ok(Attributes { attr: *attr, valid: FOREVER })
-    }
-
-    async fn readlink(&self, _node: FuseNodeId) -> Result<Vec<u8>, Errno> {
-        Err(Errno::NOSYS)
-    }
 
     async fn mknod(
         &self,
@@ -234,14 +206,48 @@ impl Service for NullFs {
         _: &Requester,
         source: (FuseNodeId, &[u8]),
         target: (FuseNodeId, &[u8]),
-        _mode: RenameMode,
+        flags: RenameFlags,
         _caller: Caller,
     ) -> Result<(), Errno> {
+        if flags.whiteout {
+            return Err(Errno::INVAL);
+        }
         let mut tree = self.tree();
         let number = tree.entries.remove(&(source.0.0, source.1.to_vec())).ok_or(NOT_FOUND)?;
         tree.entries.insert((target.0.0, target.1.to_vec()), number);
         Ok(())
     }
+}
+
+impl AttributeService for NullFs {
+    async fn getattr(&self, _: &Requester, node: FuseNodeId) -> Result<Attributes, Errno> {
+        let attr = *self.tree().inodes.get(&node.0).ok_or(Errno::STALE)?;
+        Ok(Attributes { attr, valid: FOREVER })
+    }
+
+    async fn setattr(
+        &self,
+        _: &Requester,
+        node: FuseNodeId,
+        change: &SetAttr,
+        _process: Process,
+    ) -> Result<Attributes, Errno> {
+        let mut tree = self.tree();
+        let attr = tree.inodes.get_mut(&node.0).ok_or(Errno::STALE)?;
+        attr.permissions = change.permissions.unwrap_or(attr.permissions);
+        attr.uid = change.uid.unwrap_or(attr.uid);
+        attr.gid = change.gid.unwrap_or(attr.gid);
+        attr.size_bytes = change.size_bytes.unwrap_or(attr.size_bytes);
+        Ok(Attributes { attr: *attr, valid: FOREVER })
+    }
+
+    async fn readlink(&self, _node: FuseNodeId) -> Result<Vec<u8>, Errno> {
+        Err(Errno::NOSYS)
+    }
+}
+
+impl DataService for NullFs {
+    type Data = Zeroes;
 
     async fn open(
         &self,
@@ -293,7 +299,9 @@ impl Service for NullFs {
     async fn syncfs(&self) -> Result<(), Errno> {
         Ok(())
     }
+}
 
+impl DirectoryService for NullFs {
     async fn readdir(
         &self,
         _: &Requester,
@@ -324,8 +332,10 @@ impl Service for NullFs {
         }
         Ok(())
     }
+}
 
-    async fn statfs(&self) -> Result<StatfsReply, Errno> {
+impl SpaceService for NullFs {
+    async fn statfs(&self, _node: FuseNodeId) -> Result<StatfsReply, Errno> {
         let blocks = 1 << 30;
         Ok(StatfsReply {
             block_size_bytes: BLOCK_BYTES,
@@ -338,6 +348,12 @@ impl Service for NullFs {
         })
     }
 }
+
+impl XattrService for NullFs {}
+
+impl IoctlService for NullFs {}
+
+impl Service for NullFs {}
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     let mut arguments = std::env::args_os().skip(1);

@@ -11,7 +11,10 @@ use fs_core::fs::{Fs, MountOptions};
 use fs_core::types::attr::{
     Caller, FileKind, OpenFlags, RenameMode, SeekTarget, SetAttr, SetXattr, Timestamp, WriteFlags, XattrMode,
 };
-use fuse::{Entry, Errno, FuseNodeId, LookupResult, Process, Reader, Requester};
+use fuse::{
+    AttributeService, DataService, DirectoryService, Entry, EntryService, Errno, FuseNodeId, LookupResult, Process,
+    Reader, RenameFlags, Requester, SpaceService, XattrService,
+};
 use fuse_mount::handlers::Handlers;
 use node::linux::clock::Clock;
 
@@ -190,10 +193,8 @@ async fn seek_finds_data_and_holes_and_read_stops_at_eof() {
 async fn unlinked_file_exists_until_the_kernel_forgets_it() {
     let (fs, handlers) = volume().await;
     let file = create(&handlers, b"file").await.node;
-    handlers
-        .rename(Requester::none(), (ROOT, b"file"), (ROOT, b"other"), RenameMode::NoReplace, Caller::default())
-        .await
-        .unwrap();
+    let flags = RenameFlags { mode: RenameMode::NoReplace, whiteout: false };
+    handlers.rename(Requester::none(), (ROOT, b"file"), (ROOT, b"other"), flags, Caller::default()).await.unwrap();
     handlers.unlink(Requester::none(), ROOT, b"other").await.unwrap();
     assert_eq!(handlers.getattr(Requester::none(), file).await.unwrap().attr.nlink, 0);
     handlers.forget(file, 1);
@@ -220,7 +221,7 @@ async fn chown_clears_setuid_even_for_root() {
 #[tokio::test]
 async fn statfs_counts_are_consistent() {
     let (_fs, handlers) = volume().await;
-    let statfs = handlers.statfs().await.unwrap();
+    let statfs = handlers.statfs(ROOT).await.unwrap();
     assert!(statfs.blocks_free <= statfs.blocks_total);
     assert_eq!(statfs.inodes_free, statfs.blocks_free);
     assert!(statfs.inodes_total > statfs.inodes_free);

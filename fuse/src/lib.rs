@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use fs_core::error::FsError;
 use fs_core::types::addr::InodeNo;
-use fs_core::types::attr::{Attr, Caller, FileKind, Ownership, Timestamp};
+use fs_core::types::attr::{Attr, Caller, FileKind, Ownership, RenameMode, Timestamp};
 
 pub mod accounting;
 pub mod caller;
@@ -36,7 +36,10 @@ pub use lock::{AdvisoryLock, LockKind};
 pub use native::READER_NAME;
 pub use native::{Notifier, Pages};
 pub use requester::Requester;
-pub use service::Service;
+pub use service::{
+    AttributeService, DataService, DirectoryService, EntryService, IoctlService, Outcome, Service, SpaceService,
+    XattrService,
+};
 pub use session::{Ended, Session};
 pub use signals::is_killed;
 
@@ -89,6 +92,7 @@ impl Errno {
     pub const NOTCONN: Self = Self(107);
 }
 
+/// The cause of a withdrawal has already been logged where it occurred.
 impl From<FsError> for Errno {
     fn from(error: FsError) -> Self {
         tracing::trace!(%error, "refused");
@@ -220,6 +224,14 @@ pub struct Attributes {
     pub attr: Attr,
     /// Their timeout in the kernel's attribute cache.
     pub valid: Duration,
+}
+
+/// The flags of a rename.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct RenameFlags {
+    pub mode: RenameMode,
+    /// `RENAME_WHITEOUT`: a whiteout replaces the source entry.
+    pub whiteout: bool,
 }
 
 /// The destination of a READ.

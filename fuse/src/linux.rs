@@ -2,7 +2,7 @@
 
 use fs_core::types::attr::{Allocation, OpenFlags, RenameMode, SeekTarget, WriteFlags, XattrMode};
 
-use super::Errno;
+use super::{Errno, RenameFlags};
 
 /// Open flags. They have the same values on all supported architectures.
 const ACCESS_MODE: u32 = 0o3;
@@ -14,7 +14,7 @@ const O_DSYNC: u32 = 0o10000;
 
 const RENAME_NOREPLACE: u32 = 1;
 const RENAME_EXCHANGE: u32 = 2;
-pub(crate) const RENAME_WHITEOUT: u32 = 4;
+const RENAME_WHITEOUT: u32 = 4;
 
 /// Flags of setxattr(2).
 const XATTR_CREATE: u32 = 1;
@@ -53,14 +53,15 @@ pub(crate) const fn is_data_sync(open_flags: u32) -> bool {
     open_flags & libc::O_SYNC.cast_unsigned() == O_DSYNC
 }
 
-/// Unknown flags are refused. The transport removes [`RENAME_WHITEOUT`] first.
-pub(crate) fn rename_mode(flags: u32) -> Result<RenameMode, Errno> {
-    match flags {
-        0 => Ok(RenameMode::Replace),
-        RENAME_NOREPLACE => Ok(RenameMode::NoReplace),
-        RENAME_EXCHANGE => Ok(RenameMode::Exchange),
-        _ => Err(Errno::INVAL),
-    }
+/// Unknown flags are refused.
+pub(crate) fn rename_flags(flags: u32) -> Result<RenameFlags, Errno> {
+    let mode = match flags & !RENAME_WHITEOUT {
+        0 => RenameMode::Replace,
+        RENAME_NOREPLACE => RenameMode::NoReplace,
+        RENAME_EXCHANGE => RenameMode::Exchange,
+        _ => return Err(Errno::INVAL),
+    };
+    Ok(RenameFlags { mode, whiteout: flags & RENAME_WHITEOUT != 0 })
 }
 
 pub(crate) fn xattr_mode(flags: u32) -> Result<XattrMode, Errno> {
@@ -130,8 +131,9 @@ mod tests {
 
     #[test]
     fn whiteouts_and_unknown_rename_flags_are_refused() {
-        assert_eq!(rename_mode(0), Ok(RenameMode::Replace));
-        assert_eq!(rename_mode(RENAME_WHITEOUT), Err(Errno::INVAL));
-        assert_eq!(rename_mode(RENAME_NOREPLACE | RENAME_EXCHANGE), Err(Errno::INVAL));
+        assert_eq!(rename_flags(0), Ok(RenameFlags { mode: RenameMode::Replace, whiteout: false }));
+        assert_eq!(rename_flags(RENAME_WHITEOUT), Ok(RenameFlags { mode: RenameMode::Replace, whiteout: true }));
+        assert_eq!(rename_flags(RENAME_WHITEOUT << 1), Err(Errno::INVAL));
+        assert_eq!(rename_flags(RENAME_NOREPLACE | RENAME_EXCHANGE), Err(Errno::INVAL));
     }
 }

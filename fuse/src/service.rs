@@ -1,27 +1,38 @@
-//! Defines `Service`, the filesystem interface that a transport calls, with one method for each kind of request.
+//! Defines `Service`, the filesystem interface that a transport calls, with one trait for each group of requests.
 
-use std::future::Future;
 use std::ops::Deref;
 
-use fs_core::types::attr::{
-    Allocation, Caller, DirEntry, OpenFlags, RenameMode, SeekTarget, SetAttr, SetXattr, WriteFlags,
-};
+use fs_core::types::attr::{Allocation, Caller, DirEntry, OpenFlags, SeekTarget, SetAttr, SetXattr, WriteFlags};
 
 use super::interruption::Interruption;
 use super::ioctl::{Ioctl, IoctlCaller, IoctlReply};
 use super::lock::AdvisoryLock;
 use super::native::Notifier;
-use super::{Attributes, Entry, Errno, FuseNodeId, LookupResult, Opened, Process, Reader, Requester, StatfsReply};
+use super::{
+    Attributes, Entry, Errno, FuseNodeId, LookupResult, Opened, Process, Reader, RenameFlags, Requester, StatfsReply,
+};
+
+/// The future of a request: it yields the content of the reply, or the errno for the requesting process.
+pub trait Outcome<T>: Future<Output = Result<T, Errno>> + Send {}
+
+impl<T, F: Future<Output = Result<T, Errno>> + Send> Outcome<T> for F {}
 
 /// A filesystem as FUSE sees it. Each request method returns the content of its reply.
 ///
 /// A method is first polled on a thread that reads requests, and may wait. Its future is never dropped before its end,
 /// even if the requesting process is killed. Methods with a default body are optional.
-#[allow(clippy::missing_errors_doc)] // Each error is the errno for the requesting process.
-pub trait Service: Send + Sync + 'static {
-    /// The data of a READ.
-    type Data: Deref<Target = [u8]> + Send;
-
+pub trait Service:
+    Send
+    + Sync
+    + 'static
+    + EntryService
+    + AttributeService
+    + DataService
+    + DirectoryService
+    + SpaceService
+    + XattrService
+    + IoctlService
+{
     /// Provides the [`Notifier`]. Called once, before the first request. A method that serves a request must not send a
     /// notification that waits for requests in flight.
     fn set_notifier(&self, _notifier: Notifier) {}
@@ -57,37 +68,46 @@ pub trait Service: Send + Sync + 'static {
         false
     }
 
-    /// OPENDIR. If this returns a handle, the kernel caches the readdir results, and [`Service::released`] gets the
-    /// handle later.
-    fn opendir(&self, _node: FuseNodeId) -> impl Future<Output = Option<u64>> + Send {
-        async { None }
+    /// Whether an operation may wait for peers, or for this node's lease. If so, a fatal signal interrupts such waits.
+    fn may_wait(&self) -> bool {
+        self.has_locks()
     }
-
-    /// LOOKUP.
-    fn lookup(
+    /// Whether the service manages file locks. Otherwise the kernel does, which is correct on a single node.
+    fn has_locks(&self) -> bool {
+        false
+    }
+    /// GETLK: returns a lock that conflicts with this one, if any.
+    fn getlk(&self, _node: FuseNodeId, _lock: AdvisoryLock) -> impl Outcome<Option<AdvisoryLock>> {
+        async { Err(Errno::NOSYS) }
+    }
+    /// SETLK, or SETLKW if `wait` is present. An interruption ends the wait with [`Errno::INTR`].
+    fn setlk(
         &self,
-        requester: &Requester,
-        parent: FuseNodeId,
-        name: &[u8],
-    ) -> impl Future<Output = Result<LookupResult, Errno>> + Send;
+        _requester: &Requester,
+        _node: FuseNodeId,
+        _handle: u64,
+        _lock: AdvisoryLock,
+        _wait: Option<Interruption>,
+    ) -> impl Outcome<()> {
+        async { Err(Errno::NOSYS) }
+    }
+    /// FLUSH, if the service manages file locks: a descriptor was closed, which releases the owner's fcntl(2) locks on
+    /// the file.
+    fn closed(&self, _node: FuseNodeId, _owner: u64) -> impl Future<Output = ()> + Send {
+        async {}
+    }
+    /// RELEASE: the last descriptor of an open file description was closed.
+    fn released(&self, _node: FuseNodeId, _handle: u64) -> impl Future<Output = ()> + Send {
+        async {}
+    }
+}
+
+/// The requests that look up, create, remove and rename directory entries.
+pub trait EntryService {
+    /// LOOKUP.
+    fn lookup(&self, requester: &Requester, parent: FuseNodeId, name: &[u8]) -> impl Outcome<LookupResult>;
     /// FORGET: the kernel drops `count` references.
     fn forget(&self, node: FuseNodeId, count: u64);
-    /// GETATTR.
-    fn getattr(
-        &self,
-        requester: &Requester,
-        node: FuseNodeId,
-    ) -> impl Future<Output = Result<Attributes, Errno>> + Send;
-    /// SETATTR.
-    fn setattr(
-        &self,
-        requester: &Requester,
-        node: FuseNodeId,
-        change: &SetAttr,
-        process: Process,
-    ) -> impl Future<Output = Result<Attributes, Errno>> + Send;
-    /// READLINK.
-    fn readlink(&self, node: FuseNodeId) -> impl Future<Output = Result<Vec<u8>, Errno>> + Send;
     /// MKNOD.
     fn mknod(
         &self,
@@ -97,7 +117,7 @@ pub trait Service: Send + Sync + 'static {
         mode: u32,
         rdev: (u32, u32),
         caller: Caller,
-    ) -> impl Future<Output = Result<Entry, Errno>> + Send;
+    ) -> impl Outcome<Entry>;
     /// CREATE.
     #[allow(clippy::too_many_arguments)] // Those of the request.
     fn create(
@@ -109,7 +129,7 @@ pub trait Service: Send + Sync + 'static {
         exclusive: bool,
         flags: OpenFlags,
         caller: Caller,
-    ) -> impl Future<Output = Result<(Entry, Opened), Errno>> + Send;
+    ) -> impl Outcome<(Entry, Opened)>;
     /// MKDIR.
     fn mkdir(
         &self,
@@ -118,7 +138,7 @@ pub trait Service: Send + Sync + 'static {
         name: &[u8],
         mode: u32,
         caller: Caller,
-    ) -> impl Future<Output = Result<Entry, Errno>> + Send;
+    ) -> impl Outcome<Entry>;
     /// SYMLINK.
     fn symlink(
         &self,
@@ -127,7 +147,7 @@ pub trait Service: Send + Sync + 'static {
         name: &[u8],
         target: &[u8],
         caller: Caller,
-    ) -> impl Future<Output = Result<Entry, Errno>> + Send;
+    ) -> impl Outcome<Entry>;
     /// LINK.
     fn link(
         &self,
@@ -136,41 +156,20 @@ pub trait Service: Send + Sync + 'static {
         parent: FuseNodeId,
         name: &[u8],
         caller: Caller,
-    ) -> impl Future<Output = Result<Entry, Errno>> + Send;
+    ) -> impl Outcome<Entry>;
     /// UNLINK.
-    fn unlink(
-        &self,
-        requester: &Requester,
-        parent: FuseNodeId,
-        name: &[u8],
-    ) -> impl Future<Output = Result<(), Errno>> + Send;
+    fn unlink(&self, requester: &Requester, parent: FuseNodeId, name: &[u8]) -> impl Outcome<()>;
     /// RMDIR.
-    fn rmdir(
-        &self,
-        requester: &Requester,
-        parent: FuseNodeId,
-        name: &[u8],
-    ) -> impl Future<Output = Result<(), Errno>> + Send;
+    fn rmdir(&self, requester: &Requester, parent: FuseNodeId, name: &[u8]) -> impl Outcome<()>;
     /// RENAME and RENAME2: `source` and `target` are directory and name.
     fn rename(
         &self,
         requester: &Requester,
         source: (FuseNodeId, &[u8]),
         target: (FuseNodeId, &[u8]),
-        mode: RenameMode,
+        flags: RenameFlags,
         caller: Caller,
-    ) -> impl Future<Output = Result<(), Errno>> + Send;
-    /// RENAME2 with `RENAME_WHITEOUT`.
-    fn rename_with_whiteout(
-        &self,
-        _requester: &Requester,
-        _source: (FuseNodeId, &[u8]),
-        _target: (FuseNodeId, &[u8]),
-        _mode: RenameMode,
-        _caller: Caller,
-    ) -> impl Future<Output = Result<(), Errno>> + Send {
-        async { Err(Errno::INVAL) }
-    }
+    ) -> impl Outcome<()>;
     /// TMPFILE: creates an unlinked file, and opens it. After [`Errno::NOSYS`] the kernel does not ask again.
     fn tmpfile(
         &self,
@@ -179,17 +178,34 @@ pub trait Service: Send + Sync + 'static {
         _mode: u32,
         _flags: OpenFlags,
         _caller: Caller,
-    ) -> impl Future<Output = Result<(Entry, Opened), Errno>> + Send {
+    ) -> impl Outcome<(Entry, Opened)> {
         async { Err(Errno::NOSYS) }
     }
-    /// OPEN.
-    fn open(
+}
+
+/// The requests for attributes and symlink targets.
+pub trait AttributeService {
+    /// GETATTR.
+    fn getattr(&self, requester: &Requester, node: FuseNodeId) -> impl Outcome<Attributes>;
+    /// SETATTR.
+    fn setattr(
         &self,
         requester: &Requester,
         node: FuseNodeId,
-        flags: OpenFlags,
-        caller: Caller,
-    ) -> impl Future<Output = Result<Opened, Errno>> + Send;
+        change: &SetAttr,
+        process: Process,
+    ) -> impl Outcome<Attributes>;
+    /// READLINK.
+    fn readlink(&self, node: FuseNodeId) -> impl Outcome<Vec<u8>>;
+}
+
+/// The requests that open, read, write, seek and sync files.
+pub trait DataService {
+    /// The data of a READ.
+    type Data: Deref<Target = [u8]> + Send;
+
+    /// OPEN.
+    fn open(&self, requester: &Requester, node: FuseNodeId, flags: OpenFlags, caller: Caller) -> impl Outcome<Opened>;
     /// READ.
     fn read(
         &self,
@@ -198,7 +214,7 @@ pub trait Service: Send + Sync + 'static {
         offset_bytes: u64,
         len_bytes: u32,
         reader: Reader,
-    ) -> impl Future<Output = Result<Self::Data, Errno>> + Send;
+    ) -> impl Outcome<Self::Data>;
     /// WRITE: returns the number of bytes written.
     fn write(
         &self,
@@ -208,22 +224,27 @@ pub trait Service: Send + Sync + 'static {
         data: Vec<u8>,
         flags: WriteFlags,
         process: Process,
-    ) -> impl Future<Output = Result<u32, Errno>> + Send;
+    ) -> impl Outcome<u32>;
     /// LSEEK for data or a hole.
-    fn seek(
-        &self,
-        node: FuseNodeId,
-        offset_bytes: i64,
-        target: SeekTarget,
-    ) -> impl Future<Output = Result<i64, Errno>> + Send;
+    fn seek(&self, node: FuseNodeId, offset_bytes: i64, target: SeekTarget) -> impl Outcome<i64>;
     /// FSYNC and FSYNCDIR.
-    fn fsync(&self, node: FuseNodeId) -> impl Future<Output = Result<(), Errno>> + Send;
+    fn fsync(&self, node: FuseNodeId) -> impl Outcome<()>;
     /// The same for fdatasync(2): timestamps need not become durable.
-    fn fdatasync(&self, node: FuseNodeId) -> impl Future<Output = Result<(), Errno>> + Send {
+    fn fdatasync(&self, node: FuseNodeId) -> impl Outcome<()> {
         self.fsync(node)
     }
     /// SYNCFS: makes all completed writes durable.
-    fn syncfs(&self) -> impl Future<Output = Result<(), Errno>> + Send;
+    fn syncfs(&self) -> impl Outcome<()>;
+}
+
+/// The requests that list directories.
+pub trait DirectoryService {
+    /// OPENDIR. If this returns a handle, the kernel caches the readdir results, and [`Service::released`] gets the
+    /// handle later.
+    fn opendir(&self, _node: FuseNodeId) -> impl Future<Output = Option<u64>> + Send {
+        async { None }
+    }
+
     /// READDIR: passes the entries after the cookie `after` to `add`, until it returns false.
     fn readdir(
         &self,
@@ -231,7 +252,7 @@ pub trait Service: Send + Sync + 'static {
         node: FuseNodeId,
         after: u64,
         add: &mut (dyn FnMut(&DirEntry) -> bool + Send),
-    ) -> impl Future<Output = Result<(), Errno>> + Send;
+    ) -> impl Outcome<()>;
     /// READDIRPLUS: the same with attributes. `add` takes no more than `count_max` entries.
     fn readdirplus(
         &self,
@@ -240,55 +261,17 @@ pub trait Service: Send + Sync + 'static {
         after: u64,
         count_max: usize,
         add: &mut (dyn FnMut(&DirEntry, &Entry) -> bool + Send),
-    ) -> impl Future<Output = Result<(), Errno>> + Send;
+    ) -> impl Outcome<()>;
+}
+
+/// The requests that count, locate and allocate blocks.
+pub trait SpaceService {
+    /// STATFS. The reply may depend on the inode.
+    fn statfs(&self, node: FuseNodeId) -> impl Outcome<StatfsReply>;
     /// BMAP: the device offset of the byte at `offset_bytes`, in bytes; `None` if it is not mapped.
-    fn bmap(&self, _node: FuseNodeId, _offset_bytes: u64) -> impl Future<Output = Result<Option<u64>, Errno>> + Send {
+    fn bmap(&self, _node: FuseNodeId, _offset_bytes: u64) -> impl Outcome<Option<u64>> {
         std::future::ready(Err(Errno::NOSYS))
     }
-    /// STATFS.
-    fn statfs(&self) -> impl Future<Output = Result<StatfsReply, Errno>> + Send;
-
-    /// STATFS, for a service whose reply depends on the inode.
-    fn statfs_of(&self, _node: FuseNodeId) -> impl Future<Output = Result<StatfsReply, Errno>> + Send {
-        self.statfs()
-    }
-
-    /// SETXATTR. [`Errno::NOSYS`]: the kernel does not ask again.
-    fn setxattr(
-        &self,
-        _requester: &Requester,
-        _node: FuseNodeId,
-        _name: &[u8],
-        _value: &[u8],
-        _how: &SetXattr,
-        _process: Process,
-    ) -> impl Future<Output = Result<(), Errno>> + Send {
-        async { Err(Errno::NOSYS) }
-    }
-    /// GETXATTR: returns the whole value, whatever the size of the caller's buffer.
-    fn getxattr(
-        &self,
-        _requester: &Requester,
-        _node: FuseNodeId,
-        _name: &[u8],
-    ) -> impl Future<Output = Result<Vec<u8>, Errno>> + Send {
-        async { Err(Errno::NOSYS) }
-    }
-    /// LISTXATTR: returns the names, each terminated by NUL.
-    fn listxattr(&self, _node: FuseNodeId, _caller: Caller) -> impl Future<Output = Result<Vec<u8>, Errno>> + Send {
-        async { Err(Errno::NOSYS) }
-    }
-    /// REMOVEXATTR.
-    fn removexattr(
-        &self,
-        _requester: &Requester,
-        _node: FuseNodeId,
-        _name: &[u8],
-        _process: Process,
-    ) -> impl Future<Output = Result<(), Errno>> + Send {
-        async { Err(Errno::NOSYS) }
-    }
-
     /// FALLOCATE. An interruption ends it with [`Errno::INTR`], without undoing the completed part. After
     /// [`Errno::NOSYS`] the kernel does not ask again.
     #[allow(clippy::too_many_arguments)] // Those of the request.
@@ -301,7 +284,7 @@ pub trait Service: Send + Sync + 'static {
         _how: Allocation,
         _caller: Caller,
         _interruption: Interruption,
-    ) -> impl Future<Output = Result<(), Errno>> + Send {
+    ) -> impl Outcome<()> {
         async { Err(Errno::NOSYS) }
     }
 
@@ -315,10 +298,47 @@ pub trait Service: Send + Sync + 'static {
         _len_bytes: u64,
         _caller: Caller,
         _interruption: Interruption,
-    ) -> impl Future<Output = Result<u64, Errno>> + Send {
+    ) -> impl Outcome<u64> {
         async { Err(Errno::NOSYS) }
     }
+}
 
+/// The requests for extended attributes.
+pub trait XattrService {
+    /// SETXATTR. [`Errno::NOSYS`]: the kernel does not ask again.
+    fn setxattr(
+        &self,
+        _requester: &Requester,
+        _node: FuseNodeId,
+        _name: &[u8],
+        _value: &[u8],
+        _how: &SetXattr,
+        _process: Process,
+    ) -> impl Outcome<()> {
+        async { Err(Errno::NOSYS) }
+    }
+    /// GETXATTR: returns the whole value, whatever the size of the caller's buffer.
+    fn getxattr(&self, _requester: &Requester, _node: FuseNodeId, _name: &[u8]) -> impl Outcome<Vec<u8>> {
+        async { Err(Errno::NOSYS) }
+    }
+    /// LISTXATTR: returns the names, each terminated by NUL.
+    fn listxattr(&self, _node: FuseNodeId, _caller: Caller) -> impl Outcome<Vec<u8>> {
+        async { Err(Errno::NOSYS) }
+    }
+    /// REMOVEXATTR.
+    fn removexattr(
+        &self,
+        _requester: &Requester,
+        _node: FuseNodeId,
+        _name: &[u8],
+        _process: Process,
+    ) -> impl Outcome<()> {
+        async { Err(Errno::NOSYS) }
+    }
+}
+
+/// The ioctls.
+pub trait IoctlService {
     /// IOCTL.
     fn ioctl(
         &self,
@@ -326,44 +346,7 @@ pub trait Service: Send + Sync + 'static {
         _request: Ioctl,
         _caller: IoctlCaller,
         _interruption: Interruption,
-    ) -> impl Future<Output = Result<IoctlReply, Errno>> + Send {
+    ) -> impl Outcome<IoctlReply> {
         async { Err(Errno::NOTTY) }
-    }
-
-    /// Whether an operation may wait for peers, or for this node's lease. If so, a fatal signal interrupts such waits.
-    fn may_wait(&self) -> bool {
-        self.has_locks()
-    }
-    /// Whether the service manages file locks. Otherwise the kernel does, which is correct on a single node.
-    fn has_locks(&self) -> bool {
-        false
-    }
-    /// GETLK: returns a lock that conflicts with this one, if any.
-    fn getlk(
-        &self,
-        _node: FuseNodeId,
-        _lock: AdvisoryLock,
-    ) -> impl Future<Output = Result<Option<AdvisoryLock>, Errno>> + Send {
-        async { Err(Errno::NOSYS) }
-    }
-    /// SETLK, or SETLKW if `wait` is present. An interruption ends the wait with [`Errno::INTR`].
-    fn setlk(
-        &self,
-        _requester: &Requester,
-        _node: FuseNodeId,
-        _handle: u64,
-        _lock: AdvisoryLock,
-        _wait: Option<Interruption>,
-    ) -> impl Future<Output = Result<(), Errno>> + Send {
-        async { Err(Errno::NOSYS) }
-    }
-    /// FLUSH, if the service manages file locks: a descriptor was closed, which releases the owner's fcntl(2) locks on
-    /// the file.
-    fn closed(&self, _node: FuseNodeId, _owner: u64) -> impl Future<Output = ()> + Send {
-        async {}
-    }
-    /// RELEASE: the last descriptor of an open file description was closed. `flock` is the owner of its flock(2) lock.
-    fn released(&self, _node: FuseNodeId, _handle: u64, _flock: Option<u64>) -> impl Future<Output = ()> + Send {
-        async {}
     }
 }

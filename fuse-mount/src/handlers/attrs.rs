@@ -2,19 +2,18 @@
 
 use fs_core::error::FsError;
 use fs_core::types::attr::{Attr, SetAttr};
-use fuse::{Attributes, Errno, FuseNodeId, Process, Requester};
+use fuse::{AttributeService, Attributes, Errno, FuseNodeId, Process, Requester};
 
-use super::{Handlers, to_errno};
+use super::Handlers;
 
-#[allow(clippy::missing_errors_doc)] // Each returns the errno of the failed operation.
-impl Handlers {
+impl AttributeService for Handlers {
     /// GETATTR.
-    pub async fn getattr(&self, requester: &Requester, node: FuseNodeId) -> Result<Attributes, Errno> {
+    async fn getattr(&self, requester: &Requester, node: FuseNodeId) -> Result<Attributes, Errno> {
         self.coherence.getattr(requester, node, self.inode(node)?).await
     }
 
     /// SETATTR.
-    pub async fn setattr(
+    async fn setattr(
         &self,
         requester: &Requester,
         node: FuseNodeId,
@@ -33,6 +32,13 @@ impl Handlers {
         Ok(replacement.into_attributes(requester, attr))
     }
 
+    /// READLINK.
+    async fn readlink(&self, node: FuseNodeId) -> Result<Vec<u8>, Errno> {
+        self.fs.readlink(self.inode(node)?).await.map_err(Errno::from)
+    }
+}
+
+impl Handlers {
     async fn change_attributes(
         &self,
         requester: &Requester,
@@ -43,7 +49,7 @@ impl Handlers {
         let ino = self.inode(node)?;
         let mut change = *change;
         if self.coherence.is_kernel_truncation(node, &change, process).await? {
-            let attr = self.fs.getattr(ino).await.map_err(to_errno)?;
+            let attr = self.fs.getattr(ino).await?;
             // Skip the truncation. The kernel keeps the size that it knows, and sends GETATTR when a process needs the
             // current one.
             return Ok(Attr { size_bytes: change.size_bytes.unwrap_or(attr.size_bytes), ..attr });
@@ -60,7 +66,7 @@ impl Handlers {
                     }
                 },
                 changed => {
-                    let attr = changed.map_err(to_errno)?;
+                    let attr = changed?;
                     if change.size_bytes.is_none() {
                         self.coherence.await_tail(node).await?;
                     }
@@ -68,10 +74,5 @@ impl Handlers {
                 }
             }
         }
-    }
-
-    /// READLINK.
-    pub(crate) async fn readlink(&self, node: FuseNodeId) -> Result<Vec<u8>, Errno> {
-        self.fs.readlink(self.inode(node)?).await.map_err(to_errno)
     }
 }

@@ -2,15 +2,16 @@
 
 use fs_core::fs::ReadData;
 use fs_core::types::attr::{Caller, OpenFlags, SeekTarget, WriteFlags};
-use fuse::{Errno, FuseNodeId, Opened, Process, Reader, Requester};
+use fuse::{DataService, Errno, FuseNodeId, Opened, Process, Reader, Requester};
 
-use super::{Handlers, to_errno};
+use super::Handlers;
 use crate::coherence::ALL;
 
-#[allow(clippy::missing_errors_doc)] // Each returns the errno of the failed operation.
-impl Handlers {
+impl DataService for Handlers {
+    type Data = ReadData;
+
     /// OPEN.
-    pub(crate) async fn open(
+    async fn open(
         &self,
         requester: &Requester,
         node: FuseNodeId,
@@ -21,7 +22,7 @@ impl Handlers {
     }
 
     /// READ.
-    pub async fn read(
+    async fn read(
         &self,
         requester: &Requester,
         node: FuseNodeId,
@@ -33,7 +34,7 @@ impl Handlers {
     }
 
     /// WRITE. Returns the number of bytes written.
-    pub async fn write(
+    async fn write(
         &self,
         requester: &Requester,
         node: FuseNodeId,
@@ -50,35 +51,35 @@ impl Handlers {
     }
 
     /// LSEEK for data or a hole.
-    pub async fn seek(&self, node: FuseNodeId, offset_bytes: i64, target: SeekTarget) -> Result<i64, Errno> {
+    async fn seek(&self, node: FuseNodeId, offset_bytes: i64, target: SeekTarget) -> Result<i64, Errno> {
         let offset = u64::try_from(offset_bytes).map_err(|_| Errno::NXIO)?;
         let _lock = self.coherence.hold_inode_lock(node);
         // Write back dirty mappings first, so that their data does not appear as a hole.
         let _excluded = self.coherence.exclude_pages(node, ALL).await;
-        let found = self.fs.seek(self.inode(node)?, offset, target).await.map_err(to_errno)?;
+        let found = self.fs.seek(self.inode(node)?, offset, target).await?;
         i64::try_from(found).map_err(|_| Errno::NXIO)
     }
 
     /// FSYNC and FSYNCDIR.
-    pub(crate) async fn fsync(&self, node: FuseNodeId) -> Result<(), Errno> {
+    async fn fsync(&self, node: FuseNodeId) -> Result<(), Errno> {
         let _lock = self.coherence.hold_inode_lock(node);
         self.coherence.await_tail(node).await?;
-        self.fs.fsync(self.inode(node)?).await.map_err(to_errno)
+        self.fs.fsync(self.inode(node)?).await.map_err(Errno::from)
     }
 
     /// FSYNC for fdatasync(2).
-    pub(crate) async fn fdatasync(&self, node: FuseNodeId) -> Result<(), Errno> {
+    async fn fdatasync(&self, node: FuseNodeId) -> Result<(), Errno> {
         if self.coherence.has_writeback(node) {
             return self.fsync(node).await;
         }
         let _lock = self.coherence.hold_inode_lock(node);
         self.coherence.await_tail(node).await?;
-        self.fs.fdatasync(self.inode(node)?).await.map_err(to_errno)
+        self.fs.fdatasync(self.inode(node)?).await.map_err(Errno::from)
     }
 
     /// SYNCFS.
-    pub(crate) async fn syncfs(&self) -> Result<(), Errno> {
+    async fn syncfs(&self) -> Result<(), Errno> {
         self.coherence.write_back_all_mappings().await;
-        self.fs.sync().await.map_err(to_errno)
+        self.fs.sync().await.map_err(Errno::from)
     }
 }

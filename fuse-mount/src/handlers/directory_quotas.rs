@@ -8,7 +8,7 @@ use fuse::quota::directory::{DirectoryQuota, GET, NEXT, QuotaIoctl, SET, UNCHANG
 use fuse::{Errno, IoctlCaller};
 use zerocopy::{FromBytes, FromZeros, IntoBytes};
 
-use super::{Handlers, to_errno};
+use super::Handlers;
 
 impl Handlers {
     pub(super) async fn directory_quota_ioctl(
@@ -45,7 +45,7 @@ impl Handlers {
             Err(
                 error @ (FsError::Invalid(_) | FsError::OutOfRange(_) | FsError::NotMountable(_) | FsError::Unanswered),
             ) => (QuotaIoctl { errno: error.errno(), ..empty }, error.to_string().into_bytes()),
-            Err(error) => return Err(to_errno(error)),
+            Err(error) => return Err(error.into()),
         };
         for (to, from) in reply.text.iter_mut().zip(text) {
             *to = from;

@@ -1,15 +1,20 @@
-//! Handlers for READDIR and READDIRPLUS.
+//! Handlers for OPENDIR, READDIR and READDIRPLUS.
 
 use fs_core::error::FsError;
 use fs_core::types::attr::{Attr, DirEntry};
-use fuse::{Entry, Errno, FuseNodeId, Requester};
+use fuse::{DirectoryService, Entry, Errno, FuseNodeId, Requester};
 
-use super::{Handlers, to_errno};
+use super::Handlers;
 
-#[allow(clippy::missing_errors_doc)] // Each returns the errno of the failed operation.
-impl Handlers {
+impl DirectoryService for Handlers {
+    /// OPENDIR.
+    async fn opendir(&self, node: FuseNodeId) -> Option<u64> {
+        self.fs.note_opendir(self.inode(node).ok()?);
+        self.coherence.open_directory(node).await
+    }
+
     /// READDIR. Passes the entries after cookie `after` to `add`, until that returns false.
-    pub async fn readdir(
+    async fn readdir(
         &self,
         requester: &Requester,
         node: FuseNodeId,
@@ -29,12 +34,12 @@ impl Handlers {
                 tracing::debug!(%error, "readdir ended early");
                 Ok(())
             }
-            listed => listed.map_err(to_errno),
+            listed => listed.map_err(Errno::from),
         }
     }
 
     /// READDIRPLUS. As `readdir`, with attributes. `add` accepts no more than `count_max` entries.
-    pub async fn readdirplus(
+    async fn readdirplus(
         &self,
         requester: &Requester,
         node: FuseNodeId,
@@ -61,7 +66,7 @@ impl Handlers {
             Err(error) if error.is_unreadable() => {
                 return self.readdir_without_attributes(requester, node, after, add).await;
             }
-            listed => listed.map_err(to_errno)?,
+            listed => listed?,
         }
         for (_, attr, has_attr) in &found {
             if *has_attr {
@@ -79,7 +84,9 @@ impl Handlers {
         }
         Ok(())
     }
+}
 
+impl Handlers {
     async fn readdir_without_attributes(
         &self,
         requester: &Requester,
@@ -87,7 +94,7 @@ impl Handlers {
         after: u64,
         add: &mut (dyn FnMut(&DirEntry, &Entry) -> bool + Send),
     ) -> Result<(), Errno> {
-        let omitted = Entry::omitted(self.fs.getattr(self.inode(node)?).await.map_err(to_errno)?);
+        let omitted = Entry::omitted(self.fs.getattr(self.inode(node)?).await?);
         self.readdir(requester, node, after, &mut |dir_entry| add(dir_entry, &omitted)).await
     }
 }

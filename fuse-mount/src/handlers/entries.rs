@@ -4,21 +4,20 @@ use fs_core::error::FsError;
 use fs_core::fs::OpFuture;
 use fs_core::ops::rename::{EntryLocation, Rename};
 use fs_core::types::attr::{Attr, Caller, FileKind, OpenFlags, RenameMode};
-use fuse::{Entry, Errno, FuseNodeId, LookupResult, NO_NAME, Opened, Requester};
+use fuse::{Entry, EntryService, Errno, FuseNodeId, LookupResult, NO_NAME, Opened, RenameFlags, Requester};
 
-use super::{Handlers, to_errno};
+use super::Handlers;
 
 /// The type bits of a regular file, and all type bits.
 const S_IFREG: u32 = 0o100_000;
 const S_IFMT: u32 = 0o170_000;
 
-#[allow(clippy::missing_errors_doc)] // Each returns the errno of the failed operation.
-impl Handlers {
+impl EntryService for Handlers {
     /// LOOKUP. The name `.` asks for `parent` itself, when the kernel has only a file handle for it.
-    pub async fn lookup(&self, requester: &Requester, parent: FuseNodeId, name: &[u8]) -> Result<LookupResult, Errno> {
+    async fn lookup(&self, requester: &Requester, parent: FuseNodeId, name: &[u8]) -> Result<LookupResult, Errno> {
         // Refused without taking a glock: no directory has a name as long as `NO_NAME`.
         if name.len() >= NO_NAME.len() {
-            return Err(to_errno(FsError::NameTooLong));
+            return Err(FsError::NameTooLong.into());
         }
         if let Some(reply) = self.coherence.forced_lookup_reply(requester, name) {
             return reply.map(LookupResult::Entry);
@@ -32,31 +31,17 @@ impl Handlers {
             }
             Ok(attr) => self.coherence.lookup_reply(requester, (parent, name), attr, start).await,
             Err(FsError::NotFound) => Ok(self.coherence.negative_reply(requester, (parent, name), ticket)),
-            Err(error) => Err(to_errno(error)),
+            Err(error) => Err(error.into()),
         }
     }
 
     /// FORGET. The kernel returns `count` references.
-    pub fn forget(&self, node: FuseNodeId, count: u64) {
+    fn forget(&self, node: FuseNodeId, count: u64) {
         self.coherence.forget(node, count);
     }
 
-    /// Runs an operation that creates an inode as `name`.
-    async fn create_entry(
-        &self,
-        requester: &Requester,
-        name: (FuseNodeId, &[u8]),
-        operation: OpFuture<'_, Attr>,
-    ) -> Result<Entry, FsError> {
-        let ticket = self.coherence.ticket();
-        let change = self.coherence.begin_change(requester, [name]);
-        let attr = operation.await?;
-        change.succeeded();
-        Ok(self.coherence.create_reply(requester, name, attr, ticket).await)
-    }
-
     /// MKNOD.
-    pub(crate) async fn mknod(
+    async fn mknod(
         &self,
         requester: &Requester,
         parent: FuseNodeId,
@@ -65,15 +50,12 @@ impl Handlers {
         rdev: (u32, u32),
         caller: Caller,
     ) -> Result<Entry, Errno> {
-        self.create_entry(requester, (parent, name), self.fs.mknod(self.inode(parent)?, name, mode, rdev, caller))
-            .await
-            .map_err(to_errno)
+        self.create_entry(requester, (parent, name), self.fs.mknod(self.inode(parent)?, name, mode, rdev, caller)).await
     }
 
     /// CREATE. Creates a regular file and opens it. Unless `exclusive`, it opens the file that a peer has created
     /// meanwhile.
-    #[allow(clippy::too_many_arguments)] // Those of the request.
-    pub async fn create(
+    async fn create(
         &self,
         requester: &Requester,
         parent: FuseNodeId,
@@ -89,9 +71,9 @@ impl Handlers {
         let ticket = self.coherence.ticket();
         let change = self.coherence.begin_change(requester, [(parent, name)]);
         let (attr, is_new) = if exclusive {
-            (self.fs.mknod(dir, name, mode, (0, 0), caller).await.map_err(to_errno)?, true)
+            (self.fs.mknod(dir, name, mode, (0, 0), caller).await?, true)
         } else {
-            self.fs.create_or_lookup(dir, name, mode, caller).await.map_err(to_errno)?
+            self.fs.create_or_lookup(dir, name, mode, caller).await?
         };
         if !is_new {
             drop(change);
@@ -100,6 +82,113 @@ impl Handlers {
         change.succeeded();
         let entry = self.coherence.create_reply(requester, (parent, name), attr, ticket).await;
         Ok((entry, self.coherence.open_new(requester, entry.node, flags, is_temporary).await))
+    }
+
+    /// TMPFILE. Creates an unlinked regular file, and opens it.
+    async fn tmpfile(
+        &self,
+        requester: &Requester,
+        parent: FuseNodeId,
+        mode: u32,
+        flags: OpenFlags,
+        caller: Caller,
+    ) -> Result<(Entry, Opened), Errno> {
+        let ticket = self.coherence.ticket();
+        let attr = self.fs.tmpfile(self.inode(parent)?, mode, caller).await?;
+        let entry = self.coherence.create_reply(requester, (parent, b""), attr, ticket).await;
+        Ok((entry, self.coherence.open_new(requester, entry.node, flags, true).await))
+    }
+
+    /// MKDIR.
+    async fn mkdir(
+        &self,
+        requester: &Requester,
+        parent: FuseNodeId,
+        name: &[u8],
+        mode: u32,
+        caller: Caller,
+    ) -> Result<Entry, Errno> {
+        let operation = self.fs.mkdir(self.inode(parent)?, name, mode & 0o7777, caller);
+        self.create_entry(requester, (parent, name), operation).await
+    }
+
+    /// SYMLINK.
+    async fn symlink(
+        &self,
+        requester: &Requester,
+        parent: FuseNodeId,
+        name: &[u8],
+        target: &[u8],
+        caller: Caller,
+    ) -> Result<Entry, Errno> {
+        self.create_entry(requester, (parent, name), self.fs.symlink(self.inode(parent)?, name, target, caller)).await
+    }
+
+    /// LINK.
+    async fn link(
+        &self,
+        requester: &Requester,
+        node: FuseNodeId,
+        parent: FuseNodeId,
+        name: &[u8],
+        caller: Caller,
+    ) -> Result<Entry, Errno> {
+        let replacement = self.coherence.replace_attributes(requester, node);
+        let change = self.coherence.begin_change(requester, [(parent, name)]);
+        let linked = self.fs.link(self.inode(node)?, self.inode(parent)?, name, caller).await?;
+        self.coherence.await_tail(node).await.inspect_err(|_| self.fs.forget(linked.ino, 1))?;
+        change.succeeded();
+        Ok(replacement.into_entry(requester, linked))
+    }
+
+    /// UNLINK.
+    async fn unlink(&self, requester: &Requester, parent: FuseNodeId, name: &[u8]) -> Result<(), Errno> {
+        let change = self.coherence.begin_change(requester, [(parent, name)]);
+        self.fs.unlink(self.inode(parent)?, name).await?;
+        change.unlinked();
+        Ok(())
+    }
+
+    /// RMDIR.
+    async fn rmdir(&self, requester: &Requester, parent: FuseNodeId, name: &[u8]) -> Result<(), Errno> {
+        let change = self.coherence.begin_change(requester, [(parent, name)]);
+        self.fs.rmdir(self.inode(parent)?, name).await?;
+        change.removed_directory();
+        Ok(())
+    }
+
+    /// RENAME and RENAME2. `source` and `target` are each a directory and a name.
+    async fn rename(
+        &self,
+        requester: &Requester,
+        source: (FuseNodeId, &[u8]),
+        target: (FuseNodeId, &[u8]),
+        RenameFlags { mode, whiteout }: RenameFlags,
+        caller: Caller,
+    ) -> Result<(), Errno> {
+        let from = self.inode(source.0)?;
+        let to = self.inode(target.0)?;
+        let change = self.coherence.begin_change(requester, [source, target]);
+        let (from, to) = (EntryLocation { dir: from, name: source.1 }, EntryLocation { dir: to, name: target.1 });
+        self.fs.rename_entry(Rename { from, to, mode, whiteout, caller }).await?;
+        change.renamed(mode == RenameMode::Exchange);
+        Ok(())
+    }
+}
+
+impl Handlers {
+    /// Runs an operation that creates an inode as `name`.
+    async fn create_entry(
+        &self,
+        requester: &Requester,
+        name: (FuseNodeId, &[u8]),
+        operation: OpFuture<'_, Attr>,
+    ) -> Result<Entry, Errno> {
+        let ticket = self.coherence.ticket();
+        let change = self.coherence.begin_change(requester, [name]);
+        let attr = operation.await?;
+        change.succeeded();
+        Ok(self.coherence.create_reply(requester, name, attr, ticket).await)
     }
 
     /// Serves a CREATE of a file that a peer has created since the kernel's lookup. The kernel treats the file as new
@@ -122,110 +211,5 @@ impl Handlers {
         let replacement = self.coherence.replace_attributes(requester, FuseNodeId(found.ino.get()));
         let attr = self.fs.getattr(found.ino).await.unwrap_or(found);
         Ok((replacement.into_entry(requester, attr), opened))
-    }
-
-    /// TMPFILE. Creates an unlinked regular file, and opens it.
-    pub(crate) async fn tmpfile(
-        &self,
-        requester: &Requester,
-        parent: FuseNodeId,
-        mode: u32,
-        flags: OpenFlags,
-        caller: Caller,
-    ) -> Result<(Entry, Opened), Errno> {
-        let ticket = self.coherence.ticket();
-        let attr = self.fs.tmpfile(self.inode(parent)?, mode, caller).await.map_err(to_errno)?;
-        let entry = self.coherence.create_reply(requester, (parent, b""), attr, ticket).await;
-        Ok((entry, self.coherence.open_new(requester, entry.node, flags, true).await))
-    }
-
-    /// MKDIR.
-    pub async fn mkdir(
-        &self,
-        requester: &Requester,
-        parent: FuseNodeId,
-        name: &[u8],
-        mode: u32,
-        caller: Caller,
-    ) -> Result<Entry, Errno> {
-        let operation = self.fs.mkdir(self.inode(parent)?, name, mode & 0o7777, caller);
-        self.create_entry(requester, (parent, name), operation).await.map_err(to_errno)
-    }
-
-    /// SYMLINK.
-    pub async fn symlink(
-        &self,
-        requester: &Requester,
-        parent: FuseNodeId,
-        name: &[u8],
-        target: &[u8],
-        caller: Caller,
-    ) -> Result<Entry, Errno> {
-        self.create_entry(requester, (parent, name), self.fs.symlink(self.inode(parent)?, name, target, caller))
-            .await
-            .map_err(to_errno)
-    }
-
-    /// LINK.
-    pub(crate) async fn link(
-        &self,
-        requester: &Requester,
-        node: FuseNodeId,
-        parent: FuseNodeId,
-        name: &[u8],
-        caller: Caller,
-    ) -> Result<Entry, Errno> {
-        let replacement = self.coherence.replace_attributes(requester, node);
-        let change = self.coherence.begin_change(requester, [(parent, name)]);
-        let linked = self.fs.link(self.inode(node)?, self.inode(parent)?, name, caller).await.map_err(to_errno)?;
-        self.coherence.await_tail(node).await.inspect_err(|_| self.fs.forget(linked.ino, 1))?;
-        change.succeeded();
-        Ok(replacement.into_entry(requester, linked))
-    }
-
-    /// UNLINK.
-    pub async fn unlink(&self, requester: &Requester, parent: FuseNodeId, name: &[u8]) -> Result<(), Errno> {
-        let change = self.coherence.begin_change(requester, [(parent, name)]);
-        self.fs.unlink(self.inode(parent)?, name).await.map_err(to_errno)?;
-        change.unlinked();
-        Ok(())
-    }
-
-    /// RMDIR.
-    pub(crate) async fn rmdir(&self, requester: &Requester, parent: FuseNodeId, name: &[u8]) -> Result<(), Errno> {
-        let change = self.coherence.begin_change(requester, [(parent, name)]);
-        self.fs.rmdir(self.inode(parent)?, name).await.map_err(to_errno)?;
-        change.removed_directory();
-        Ok(())
-    }
-
-    /// RENAME and RENAME2. `source` and `target` are each a directory and a name.
-    pub async fn rename(
-        &self,
-        requester: &Requester,
-        source: (FuseNodeId, &[u8]),
-        target: (FuseNodeId, &[u8]),
-        mode: RenameMode,
-        caller: Caller,
-    ) -> Result<(), Errno> {
-        self.rename_entry(requester, source, target, (mode, false), caller).await
-    }
-
-    /// As `rename`. With `whiteout`, a whiteout replaces the source entry.
-    pub(super) async fn rename_entry(
-        &self,
-        requester: &Requester,
-        source: (FuseNodeId, &[u8]),
-        target: (FuseNodeId, &[u8]),
-        (mode, whiteout): (RenameMode, bool),
-        caller: Caller,
-    ) -> Result<(), Errno> {
-        let from = self.inode(source.0)?;
-        let to = self.inode(target.0)?;
-        let change = self.coherence.begin_change(requester, [source, target]);
-        let (from, to) = (EntryLocation { dir: from, name: source.1 }, EntryLocation { dir: to, name: target.1 });
-        self.fs.rename_entry(Rename { from, to, mode, whiteout, caller }).await.map_err(to_errno)?;
-        change.renamed(mode == RenameMode::Exchange);
-        Ok(())
     }
 }

@@ -1,13 +1,12 @@
 //! Handles ioctls: inode flags, the label, trimming, quotas and shutdown.
 
-use fuse::{Errno, FuseNodeId, Interruption, Ioctl, IoctlCaller, IoctlReply, Trim};
+use fuse::{Errno, FuseNodeId, Interruption, Ioctl, IoctlCaller, IoctlReply, IoctlService, Trim};
 
-use super::{Handlers, to_errno};
+use super::Handlers;
 
-#[allow(clippy::missing_errors_doc)] // Each returns the errno of the failed operation.
-impl Handlers {
+impl IoctlService for Handlers {
     /// IOCTL.
-    pub(crate) async fn ioctl(
+    async fn ioctl(
         &self,
         node: FuseNodeId,
         request: Ioctl,
@@ -42,6 +41,6 @@ impl Handlers {
                 trimmed.map(|len_bytes| IoctlReply::Trimmed(Trim { len_bytes, ..trim }))
             }
         }
-        .map_err(to_errno)
+        .map_err(Errno::from)
     }
 }

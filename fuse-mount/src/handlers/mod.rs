@@ -5,7 +5,6 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 
-use fs_core::error::FsError;
 use fs_core::fs::Fs;
 use fs_core::types::addr::InodeNo;
 use fuse::{Errno, FuseNodeId};
@@ -26,7 +25,6 @@ mod ioctl;
 mod quotas;
 mod service;
 mod space;
-mod statfs;
 mod takeover;
 mod xattrs;
 
@@ -116,9 +114,4 @@ impl Handlers {
     fn inode(&self, node: FuseNodeId) -> Result<InodeNo, Errno> {
         if node == FuseNodeId::ROOT { Ok(self.fs.root()) } else { InodeNo::new(node.0).ok_or(Errno::STALE) }
     }
-}
-
-/// Converts an error to its errno. The cause of a withdrawal has already been logged where it occurred.
-fn to_errno(error: FsError) -> Errno {
-    error.into()
 }

@@ -6,7 +6,7 @@ use fuse::quota::{Record, command, kind, mode, set};
 use fuse::{Errno, IoctlCaller};
 use zerocopy::{FromBytes, IntoBytes};
 
-use super::{Handlers, to_errno};
+use super::Handlers;
 
 /// Requires `CAP_SYS_ADMIN`, as quotactl(2) does.
 fn require_admin(requester: IoctlCaller) -> Result<(), Errno> {
@@ -42,7 +42,6 @@ fn parse_change(record: &Record) -> Result<SetQuota, Errno> {
     })
 }
 
-#[allow(clippy::missing_errors_doc)] // Each returns the errno of the failed operation.
 impl Handlers {
     /// Runs a command of [`fuse::quota::command`], which any directory or file of the volume accepts.
     pub(super) async fn quota_ioctl(
@@ -56,22 +55,22 @@ impl Handlers {
             command::GET => {
                 let id = id_of(&record()?)?;
                 require_own_or_admin(id, requester)?;
-                Ok(self.quota_record(&self.fs.quota(id).await.map_err(to_errno)?))
+                Ok(self.quota_record(&self.fs.quota(id).await?))
             }
             command::NEXT => {
                 require_admin(requester)?;
-                let found = self.fs.quota_next(id_of(&record()?)?).await.map_err(to_errno)?;
+                let found = self.fs.quota_next(id_of(&record()?)?).await?;
                 Ok(self.quota_record(&found.ok_or(Errno::NOENT)?))
             }
             command::SET => {
                 require_admin(requester)?;
                 let record = record()?;
-                let set = self.fs.set_quota(id_of(&record)?, &parse_change(&record)?).await.map_err(to_errno)?;
+                let set = self.fs.set_quota(id_of(&record)?, &parse_change(&record)?).await?;
                 Ok(self.quota_record(&set))
             }
             command::SYNC => {
                 require_admin(requester)?;
-                self.fs.sync_quotas().await.map_err(to_errno)?;
+                self.fs.sync_quotas().await?;
                 Ok(Vec::new())
             }
             _ => Err(Errno::NOTTY),

@@ -1,20 +1,52 @@
-//! Handlers for FALLOCATE and COPY_FILE_RANGE.
+//! Handlers for STATFS, BMAP, FALLOCATE and COPY_FILE_RANGE.
 
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use fs_core::fs::Fs;
 use fs_core::ops::copy::FilePosition;
 use fs_core::types::attr::{Allocation, Caller};
-use fuse::{Errno, FuseNodeId, Interruption, Requester};
+use fuse::{Errno, FuseNodeId, Interruption, Requester, SpaceService, StatfsReply};
 
-use super::{Handlers, to_errno};
+use super::Handlers;
+use crate::bounded;
 
 /// Limits one copy on a shared mount. The kernel accepts no new size while a copy extends a file, so stat(2) of that
 /// file waits for the end of the call.
 const SHARED_COPY_MAX_BYTES: u64 = 64 << 20;
 
-#[allow(clippy::missing_errors_doc)] // Each returns the errno of the failed operation.
-impl Handlers {
+impl SpaceService for Handlers {
+    /// STATFS, with the limit and usage of the directory quota that covers `node`. It does not hang while the volume is
+    /// blocked: if current figures take too long, it returns the last known ones.
+    async fn statfs(&self, node: FuseNodeId) -> Result<StatfsReply, Errno> {
+        let ino = self.inode(node)?;
+        let query = |fs: Arc<Fs>| async move { Ok((fs.statfs().await?, fs.directory_account(ino).await?)) };
+        let found = bounded::run(&self.fs, query).await?;
+        let (statfs, quota) = found.unwrap_or_else(|| (self.fs.known_statfs(), None));
+        let (blocks_total, blocks_free) = quota.map_or((statfs.blocks_total, statfs.blocks_free), |quota| {
+            (quota.limit_blocks, quota.limit_blocks.saturating_sub(quota.used_blocks))
+        });
+        Ok(StatfsReply {
+            block_size_bytes: statfs.block_size_bytes,
+            blocks_total,
+            blocks_free,
+            blocks_available: blocks_free.min(statfs.blocks_free),
+            inodes_total: statfs.inodes_used.saturating_add(statfs.blocks_free),
+            inodes_free: statfs.blocks_free,
+            name_max_bytes: statfs.name_max_bytes,
+        })
+    }
+
+    /// BMAP.
+    async fn bmap(&self, node: FuseNodeId, offset_bytes: u64) -> Result<Option<u64>, Errno> {
+        if self.refuses_bmap.load(Ordering::Relaxed) {
+            return Err(Errno::NOSYS);
+        }
+        self.fs.device_offset(self.inode(node)?, offset_bytes).await.map_err(Errno::from)
+    }
+
     /// FALLOCATE.
-    #[allow(clippy::too_many_arguments)] // Those of the request.
-    pub(crate) async fn fallocate(
+    async fn fallocate(
         &self,
         requester: &Requester,
         node: FuseNodeId,
@@ -32,11 +64,11 @@ impl Handlers {
             // The operation may have been partly done, but the kernel assumes that nothing has changed.
             self.coherence.invalidate_attributes(node);
         }
-        done.map_err(to_errno)
+        done.map_err(Errno::from)
     }
 
     /// COPY_FILE_RANGE. `source` and `target` are each an inode and an offset. Returns the number of bytes copied.
-    pub(crate) async fn copy_file_range(
+    async fn copy_file_range(
         &self,
         requester: &Requester,
         source: (FuseNodeId, u64),
@@ -53,19 +85,18 @@ impl Handlers {
         let _overwrite = self.coherence.begin_overwrite(requester, target.0, end, Some(target.1..end)).await;
         let position = |(node, offset)| self.inode(node).map(|ino| FilePosition { ino, offset });
         let should_continue = move || !interruption.is_final();
-        self.fs
-            .copy_range(position(source)?, position(target)?, len_bytes, caller, &should_continue)
-            .await
-            .map_err(to_errno)
+        Ok(self.fs.copy_range(position(source)?, position(target)?, len_bytes, caller, &should_continue).await?)
     }
+}
 
+impl Handlers {
     /// Refuses a copy that begins inside a page of the target, or ends inside one before EOF. The kernel drops each
     /// page that a copy has touched without writing it back, which would lose stores to the rest of that page. After
     /// the refusal, the kernel copies by reading and writing.
     async fn check_page_alignment(&self, (node, offset): (FuseNodeId, u64), len_bytes: u64) -> Result<(), Errno> {
         let page_bytes = rustix::param::page_size() as u64;
         let end = offset.saturating_add(len_bytes);
-        let size_bytes = self.fs.getattr(self.inode(node)?).await.map_err(to_errno)?.size_bytes;
+        let size_bytes = self.fs.getattr(self.inode(node)?).await?.size_bytes;
         let is_whole = offset.is_multiple_of(page_bytes) && (end.is_multiple_of(page_bytes) || end >= size_bytes);
         if is_whole { Ok(()) } else { Err(Errno::OPNOTSUPP) }
     }

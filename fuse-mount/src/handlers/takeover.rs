@@ -11,7 +11,7 @@ use cluster::id::Tick;
 use fs_core::glock::service::Name;
 use fs_core::ops::handle::Orphan;
 use fs_core::types::addr::InodeNo;
-use fuse::{Errno, FuseNodeId, Requester};
+use fuse::{EntryService, Errno, FuseNodeId, Requester};
 use futures_util::future::BoxFuture;
 use node::linux::clock::now;
 use parking_lot::Mutex;

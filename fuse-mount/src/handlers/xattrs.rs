@@ -4,11 +4,11 @@ use std::sync::LazyLock;
 
 use fs_core::error::FsError;
 use fs_core::types::attr::{Caller, SetXattr};
-use fuse::{Errno, FuseNodeId, Process, Requester};
+use fuse::{Errno, FuseNodeId, Process, Requester, XattrService};
 use service::catalog::ATTRIBUTE;
 use support::proc;
 
-use super::{Handlers, to_errno};
+use super::Handlers;
 
 /// The common prefix of the names of the access ACL and the default ACL.
 const ACL_PREFIX: &[u8] = b"system.posix_acl_";
@@ -21,19 +21,9 @@ const SELINUX_LABEL: &[u8] = b"security.selinux";
 static LACKS_SELINUX: LazyLock<bool> =
     LazyLock::new(|| proc::system("filesystems").is_ok_and(|types| !types.contains("selinuxfs")));
 
-#[allow(clippy::missing_errors_doc)] // Each returns the errno of the failed operation.
-impl Handlers {
-    /// The name under which an attribute of `node` is stored.
-    fn stored_name<'a>(&self, node: FuseNodeId, name: &'a [u8]) -> Result<&'a [u8], Errno> {
-        match name {
-            ATTRIBUTE if self.inode(node)? == self.fs.root() => Ok(INERT),
-            INERT if self.inode(node)? == self.fs.root() => Err(Errno::OPNOTSUPP),
-            _ => Ok(name),
-        }
-    }
-
+impl XattrService for Handlers {
     /// GETXATTR. Returns the whole value, whatever the size of the caller's buffer.
-    pub async fn getxattr(&self, requester: &Requester, node: FuseNodeId, name: &[u8]) -> Result<Vec<u8>, Errno> {
+    async fn getxattr(&self, requester: &Requester, node: FuseNodeId, name: &[u8]) -> Result<Vec<u8>, Errno> {
         let ino = self.inode(node)?;
         if name.starts_with(ACL_PREFIX) {
             // A probe must not wait for this glock. The kernel does not cache the error.
@@ -42,7 +32,7 @@ impl Handlers {
             }
             self.coherence.note_acl_read(node);
         }
-        match self.fs.getxattr(ino, self.stored_name(node, name)?).await.map_err(to_errno) {
+        match self.fs.getxattr(ino, self.stored_name(node, name)?).await.map_err(Errno::from) {
             // ls(1) then stops asking for the label of each file.
             Err(Errno(libc::ENODATA)) if name == SELINUX_LABEL && *LACKS_SELINUX => Err(Errno::OPNOTSUPP),
             found => found,
@@ -50,9 +40,9 @@ impl Handlers {
     }
 
     /// LISTXATTR. Returns all names, each terminated by a NUL.
-    pub async fn listxattr(&self, node: FuseNodeId, caller: Caller) -> Result<Vec<u8>, Errno> {
+    async fn listxattr(&self, node: FuseNodeId, caller: Caller) -> Result<Vec<u8>, Errno> {
         let ino = self.inode(node)?;
-        let names = self.fs.listxattr(ino, caller).await.map_err(to_errno)?;
+        let names = self.fs.listxattr(ino, caller).await?;
         if ino != self.fs.root() {
             return Ok(names);
         }
@@ -61,7 +51,7 @@ impl Handlers {
     }
 
     /// SETXATTR.
-    pub async fn setxattr(
+    async fn setxattr(
         &self,
         requester: &Requester,
         node: FuseNodeId,
@@ -78,13 +68,13 @@ impl Handlers {
                     self.coherence.check_owner(requester, node, process, owner).await?;
                     how.counts_as = Some(owner);
                 }
-                set => return set.map_err(to_errno),
+                set => return set.map_err(Errno::from),
             }
         }
     }
 
     /// REMOVEXATTR.
-    pub async fn removexattr(
+    async fn removexattr(
         &self,
         requester: &Requester,
         node: FuseNodeId,
@@ -99,6 +89,17 @@ impl Handlers {
             // Removing an ACL needs the same ownership check as setting an empty one.
             return self.setxattr(requester, node, name, &[], &SetXattr::default(), process).await;
         }
-        self.fs.removexattr(self.inode(node)?, self.stored_name(node, name)?).await.map_err(to_errno)
+        self.fs.removexattr(self.inode(node)?, self.stored_name(node, name)?).await.map_err(Errno::from)
+    }
+}
+
+impl Handlers {
+    /// The name under which an attribute of `node` is stored.
+    fn stored_name<'a>(&self, node: FuseNodeId, name: &'a [u8]) -> Result<&'a [u8], Errno> {
+        match name {
+            ATTRIBUTE if self.inode(node)? == self.fs.root() => Ok(INERT),
+            INERT if self.inode(node)? == self.fs.root() => Err(Errno::OPNOTSUPP),
+            _ => Ok(name),
+        }
     }
 }

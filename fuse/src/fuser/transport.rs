@@ -231,8 +231,8 @@ impl<S: Service> Filesystem for FuserTransport<S> {
         _owner: Option<Owner>,
         reply: ReplyEmpty,
     ) {
-        let mode = match linux::rename_mode(flags.bits() & !linux::RENAME_WHITEOUT) {
-            Ok(mode) => mode,
+        let flags = match linux::rename_flags(flags.bits()) {
+            Ok(flags) => flags,
             Err(errno) => return reply.error(errno.into()),
         };
         let name = name.as_bytes().to_vec();
@@ -241,12 +241,7 @@ impl<S: Service> Filesystem for FuserTransport<S> {
         self.drive(|service| async move {
             let source = (parent.into(), &*name);
             let target = (new_parent.into(), &*new_name);
-            let renamed = if flags.contains(RenameFlags::RENAME_WHITEOUT) {
-                service.rename_with_whiteout(Requester::none(), source, target, mode, caller).await
-            } else {
-                service.rename(Requester::none(), source, target, mode, caller).await
-            };
-            send_empty(reply, renamed);
+            send_empty(reply, service.rename(Requester::none(), source, target, flags, caller).await);
         });
     }
 
@@ -423,7 +418,7 @@ impl<S: Service> Filesystem for FuserTransport<S> {
 
     fn statfs(&self, _request: &Request, ino: INodeNo, reply: ReplyStatfs) {
         self.drive(|service| async move {
-            match service.statfs_of(ino.into()).await {
+            match service.statfs(ino.into()).await {
                 Ok(statfs) => reply.statfs(
                     statfs.blocks_total,
                     statfs.blocks_free,

@@ -410,21 +410,12 @@ async fn call_service<S: Service>(
         }
         FuseRequest::Unlink { name } => reply.empty(service.unlink(requester, node, &name).await),
         FuseRequest::Rmdir { name } => reply.empty(service.rmdir(requester, node, &name).await),
-        FuseRequest::Rename { name, new_parent, new_name, flags } => {
-            match linux::rename_mode(flags & !linux::RENAME_WHITEOUT) {
-                Ok(mode) if flags & linux::RENAME_WHITEOUT != 0 => {
-                    reply.empty(
-                        service
-                            .rename_with_whiteout(requester, (node, &name), (new_parent, &new_name), mode, caller)
-                            .await,
-                    );
-                }
-                Ok(mode) => {
-                    reply.empty(service.rename(requester, (node, &name), (new_parent, &new_name), mode, caller).await)
-                }
-                Err(errno) => reply.error(errno),
+        FuseRequest::Rename { name, new_parent, new_name, flags } => match linux::rename_flags(flags) {
+            Ok(flags) => {
+                reply.empty(service.rename(requester, (node, &name), (new_parent, &new_name), flags, caller).await)
             }
-        }
+            Err(errno) => reply.error(errno),
+        },
         FuseRequest::Open { flags, .. } => {
             let flags = linux::open_flags(flags);
             // FLUSH releases file locks and reports lost writes.
@@ -442,9 +433,9 @@ async fn call_service<S: Service>(
                 Err(errno) => reply.error(errno),
             }
         }
-        FuseRequest::Statfs => reply.result(service.statfs_of(node).await, |reply, statfs| reply.statfs(&statfs)),
-        FuseRequest::Release { handle, flock_unlock, .. } => {
-            service.released(node, handle, flock_unlock).await;
+        FuseRequest::Statfs => reply.result(service.statfs(node).await, |reply, statfs| reply.statfs(&statfs)),
+        FuseRequest::Release { handle, .. } => {
+            service.released(node, handle).await;
             reply.ok();
         }
         FuseRequest::Flush { owner, .. } if service.has_locks() => {

@@ -8,7 +8,7 @@ use std::time::Duration;
 use fs_core::error::FsError;
 use fs_core::fs::{MountOptions, Synchronous};
 use fs_core::types::{Allocation, Caller, InodeNo, OpenFlags, RenameMode, WriteFlags};
-use fuse::{FuseNodeId, Requester};
+use fuse::{DirectoryService, EntryService, FuseNodeId, Requester};
 use fuse_mount::handlers::Handlers;
 use futures_util::future::{Either, join, select};
 use parking_lot::Mutex;

@@ -5,12 +5,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use fs_core::types::addr::InodeNo;
-use fs_core::types::attr::{
-    Attr, Caller, DirEntry, FileKind, OpenFlags, RenameMode, SeekTarget, SetAttr, Timestamp, WriteFlags,
-};
+use fs_core::types::attr::{Attr, Caller, DirEntry, FileKind, OpenFlags, SeekTarget, SetAttr, Timestamp, WriteFlags};
 use fuse::{
-    AdvisoryLock, Attributes, Entry, Errno, FuseNodeId, Interruption, LockKind, LookupResult, Opened, Process, Reader,
-    Requester, Service, StatfsReply,
+    AdvisoryLock, AttributeService, Attributes, DataService, DirectoryService, Entry, EntryService, Errno, FuseNodeId,
+    Interruption, IoctlService, LockKind, LookupResult, Opened, Process, Reader, RenameFlags, Requester, Service,
+    SpaceService, StatfsReply, XattrService,
 };
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -74,9 +73,7 @@ impl OneFileFs {
 
 const UNSUPPORTED: Errno = Errno::OPNOTSUPP;
 
-impl Service for OneFileFs {
-    type Data = Vec<u8>;
-
+impl EntryService for OneFileFs {
     async fn lookup(&self, _: &Requester, _parent: FuseNodeId, name: &[u8]) -> Result<LookupResult, Errno> {
         if name != NAME {
             return Ok(LookupResult::Nothing { valid: Duration::ZERO });
@@ -95,12 +92,109 @@ impl Service for OneFileFs {
         }
     }
 
+    async fn mknod(
+        &self,
+        _: &Requester,
+        _parent: FuseNodeId,
+        _name: &[u8],
+        _mode: u32,
+        _rdev: (u32, u32),
+        _caller: Caller,
+    ) -> Result<Entry, Errno> {
+        Err(UNSUPPORTED)
+    }
+
+    async fn create(
+        &self,
+        _: &Requester,
+        _parent: FuseNodeId,
+        _name: &[u8],
+        _mode: u32,
+        _exclusive: bool,
+        _flags: OpenFlags,
+        _caller: Caller,
+    ) -> Result<(Entry, Opened), Errno> {
+        Err(UNSUPPORTED)
+    }
+
+    async fn mkdir(
+        &self,
+        _: &Requester,
+        _parent: FuseNodeId,
+        _name: &[u8],
+        _mode: u32,
+        _caller: Caller,
+    ) -> Result<Entry, Errno> {
+        Err(UNSUPPORTED)
+    }
+
+    async fn symlink(
+        &self,
+        _: &Requester,
+        _parent: FuseNodeId,
+        _name: &[u8],
+        _target: &[u8],
+        _: Caller,
+    ) -> Result<Entry, Errno> {
+        Err(UNSUPPORTED)
+    }
+
+    async fn link(
+        &self,
+        _: &Requester,
+        _node: FuseNodeId,
+        _parent: FuseNodeId,
+        _name: &[u8],
+        _caller: Caller,
+    ) -> Result<Entry, Errno> {
+        Err(UNSUPPORTED)
+    }
+
+    async fn unlink(&self, _: &Requester, _parent: FuseNodeId, _name: &[u8]) -> Result<(), Errno> {
+        Err(UNSUPPORTED)
+    }
+
+    async fn rmdir(&self, _: &Requester, _parent: FuseNodeId, _name: &[u8]) -> Result<(), Errno> {
+        Err(UNSUPPORTED)
+    }
+
+    async fn rename(
+        &self,
+        _: &Requester,
+        _: (FuseNodeId, &[u8]),
+        _: (FuseNodeId, &[u8]),
+        _flags: RenameFlags,
+        _caller: Caller,
+    ) -> Result<(), Errno> {
+        Err(UNSUPPORTED)
+    }
+}
+
+impl AttributeService for OneFileFs {
     async fn getattr(&self, _: &Requester, node: FuseNodeId) -> Result<Attributes, Errno> {
         if node == FILE {
             self.getattrs.fetch_add(1, Ordering::SeqCst);
         }
         Ok(Attributes { attr: self.attr(node).ok_or(Errno::STALE)?, valid: FOREVER })
     }
+
+    async fn setattr(
+        &self,
+        _: &Requester,
+        _node: FuseNodeId,
+        _change: &SetAttr,
+        _process: Process,
+    ) -> Result<Attributes, Errno> {
+        Err(UNSUPPORTED)
+    }
+
+    async fn readlink(&self, _node: FuseNodeId) -> Result<Vec<u8>, Errno> {
+        Err(UNSUPPORTED)
+    }
+}
+
+impl DataService for OneFileFs {
+    type Data = Vec<u8>;
 
     async fn open(
         &self,
@@ -126,6 +220,73 @@ impl Service for OneFileFs {
         Ok(rest[..rest.len().min(len_bytes as usize)].to_vec())
     }
 
+    async fn write(
+        &self,
+        _: &Requester,
+        _node: FuseNodeId,
+        _offset_bytes: u64,
+        _data: Vec<u8>,
+        _flags: WriteFlags,
+        _process: Process,
+    ) -> Result<u32, Errno> {
+        Err(UNSUPPORTED)
+    }
+
+    async fn seek(&self, _node: FuseNodeId, _offset_bytes: i64, _target: SeekTarget) -> Result<i64, Errno> {
+        Err(UNSUPPORTED)
+    }
+
+    async fn fsync(&self, _node: FuseNodeId) -> Result<(), Errno> {
+        Ok(())
+    }
+
+    async fn syncfs(&self) -> Result<(), Errno> {
+        Ok(())
+    }
+}
+
+impl DirectoryService for OneFileFs {
+    async fn readdir(
+        &self,
+        _: &Requester,
+        _node: FuseNodeId,
+        _after: u64,
+        _add: &mut (dyn FnMut(&DirEntry) -> bool + Send),
+    ) -> Result<(), Errno> {
+        Ok(())
+    }
+
+    async fn readdirplus(
+        &self,
+        _: &Requester,
+        _node: FuseNodeId,
+        _after: u64,
+        _count_max: usize,
+        _add: &mut (dyn FnMut(&DirEntry, &Entry) -> bool + Send),
+    ) -> Result<(), Errno> {
+        Ok(())
+    }
+}
+
+impl SpaceService for OneFileFs {
+    async fn statfs(&self, _node: FuseNodeId) -> Result<StatfsReply, Errno> {
+        Ok(StatfsReply {
+            block_size_bytes: 4096,
+            blocks_total: 1,
+            blocks_free: 1,
+            blocks_available: 1,
+            inodes_total: 1,
+            inodes_free: 1,
+            name_max_bytes: 255,
+        })
+    }
+}
+
+impl XattrService for OneFileFs {}
+
+impl IoctlService for OneFileFs {}
+
+impl Service for OneFileFs {
     fn has_locks(&self) -> bool {
         true
     }
@@ -157,138 +318,5 @@ impl Service for OneFileFs {
                 Err(Errno::INTR)
             }
         }
-    }
-
-    async fn statfs(&self) -> Result<StatfsReply, Errno> {
-        Ok(StatfsReply {
-            block_size_bytes: 4096,
-            blocks_total: 1,
-            blocks_free: 1,
-            blocks_available: 1,
-            inodes_total: 1,
-            inodes_free: 1,
-            name_max_bytes: 255,
-        })
-    }
-
-    async fn fsync(&self, _node: FuseNodeId) -> Result<(), Errno> {
-        Ok(())
-    }
-    async fn syncfs(&self) -> Result<(), Errno> {
-        Ok(())
-    }
-    async fn setattr(
-        &self,
-        _: &Requester,
-        _node: FuseNodeId,
-        _change: &SetAttr,
-        _process: Process,
-    ) -> Result<Attributes, Errno> {
-        Err(UNSUPPORTED)
-    }
-    async fn readlink(&self, _node: FuseNodeId) -> Result<Vec<u8>, Errno> {
-        Err(UNSUPPORTED)
-    }
-    async fn mknod(
-        &self,
-        _: &Requester,
-        _parent: FuseNodeId,
-        _name: &[u8],
-        _mode: u32,
-        _rdev: (u32, u32),
-        _caller: Caller,
-    ) -> Result<Entry, Errno> {
-        Err(UNSUPPORTED)
-    }
-    async fn create(
-        &self,
-        _: &Requester,
-        _parent: FuseNodeId,
-        _name: &[u8],
-        _mode: u32,
-        _exclusive: bool,
-        _flags: OpenFlags,
-        _caller: Caller,
-    ) -> Result<(Entry, Opened), Errno> {
-        Err(UNSUPPORTED)
-    }
-    async fn mkdir(
-        &self,
-        _: &Requester,
-        _parent: FuseNodeId,
-        _name: &[u8],
-        _mode: u32,
-        _caller: Caller,
-    ) -> Result<Entry, Errno> {
-        Err(UNSUPPORTED)
-    }
-    async fn symlink(
-        &self,
-        _: &Requester,
-        _parent: FuseNodeId,
-        _name: &[u8],
-        _target: &[u8],
-        _: Caller,
-    ) -> Result<Entry, Errno> {
-        Err(UNSUPPORTED)
-    }
-    async fn link(
-        &self,
-        _: &Requester,
-        _node: FuseNodeId,
-        _parent: FuseNodeId,
-        _name: &[u8],
-        _caller: Caller,
-    ) -> Result<Entry, Errno> {
-        Err(UNSUPPORTED)
-    }
-    async fn unlink(&self, _: &Requester, _parent: FuseNodeId, _name: &[u8]) -> Result<(), Errno> {
-        Err(UNSUPPORTED)
-    }
-    async fn rmdir(&self, _: &Requester, _parent: FuseNodeId, _name: &[u8]) -> Result<(), Errno> {
-        Err(UNSUPPORTED)
-    }
-    async fn rename(
-        &self,
-        _: &Requester,
-        _: (FuseNodeId, &[u8]),
-        _: (FuseNodeId, &[u8]),
-        _mode: RenameMode,
-        _caller: Caller,
-    ) -> Result<(), Errno> {
-        Err(UNSUPPORTED)
-    }
-    async fn write(
-        &self,
-        _: &Requester,
-        _node: FuseNodeId,
-        _offset_bytes: u64,
-        _data: Vec<u8>,
-        _flags: WriteFlags,
-        _process: Process,
-    ) -> Result<u32, Errno> {
-        Err(UNSUPPORTED)
-    }
-    async fn seek(&self, _node: FuseNodeId, _offset_bytes: i64, _target: SeekTarget) -> Result<i64, Errno> {
-        Err(UNSUPPORTED)
-    }
-    async fn readdir(
-        &self,
-        _: &Requester,
-        _node: FuseNodeId,
-        _after: u64,
-        _add: &mut (dyn FnMut(&DirEntry) -> bool + Send),
-    ) -> Result<(), Errno> {
-        Ok(())
-    }
-    async fn readdirplus(
-        &self,
-        _: &Requester,
-        _node: FuseNodeId,
-        _after: u64,
-        _count_max: usize,
-        _add: &mut (dyn FnMut(&DirEntry, &Entry) -> bool + Send),
-    ) -> Result<(), Errno> {
-        Ok(())
     }
 }
