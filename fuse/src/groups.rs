@@ -1,14 +1,22 @@
 //! Reads the supplementary groups of a requesting process from `/proc`, because FUSE does not send them.
 
-use fs_core::types::attr::Setgid;
+use fs_core::types::attr::{SetXattr, Setgid};
 use support::proc::Status;
+
+use crate::{Errno, linux};
 
 /// The only extended attribute whose effect depends on the caller's groups.
 const ACCESS_ACL: &[u8] = b"system.posix_acl_access";
 
-/// Decides about the setgid bit when process `pid` sets the attribute `name` and the request carries no decision.
-pub(crate) fn setgid(name: &[u8], pid: u32) -> Setgid {
-    if name == ACCESS_ACL { Setgid::KeepIfMember(of_process(pid)) } else { Setgid::Keep }
+/// The options with which process `pid` sets the attribute `name`. `kill_sgid` is the kernel's decision about the
+/// setgid bit, if the request has one.
+pub(crate) fn set_xattr(name: &[u8], pid: u32, flags: u32, kill_sgid: Option<bool>) -> Result<SetXattr, Errno> {
+    let setgid = match kill_sgid {
+        Some(true) => Setgid::Clear,
+        None if name == ACCESS_ACL => Setgid::KeepIfMember(of_process(pid)),
+        _ => Setgid::Keep,
+    };
+    Ok(SetXattr { mode: linux::xattr_mode(flags)?, setgid, counts_as: None })
 }
 
 /// The supplementary groups of process `pid`; none if `/proc` does not show it, as for a process outside the daemon's

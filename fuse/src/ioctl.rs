@@ -3,7 +3,7 @@
 use fs_core::types::attr::{Capabilities, InodeFlags};
 
 use super::{Errno, Process};
-use crate::quota;
+use crate::{capabilities, quota};
 
 const GETFLAGS: u32 = 0x8008_6601;
 const SETFLAGS: u32 = 0x4008_6602;
@@ -140,9 +140,15 @@ impl Ioctl {
         })
     }
 
-    /// Whether the result depends on the caller's capabilities.
-    pub(crate) const fn is_privileged(&self) -> bool {
-        matches!(self, Self::SetFlags { .. } | Self::SetLabel(_) | Self::Trim(_) | Self::Quota { .. } | Self::ShutDown)
+    /// The caller of this ioctl. Its capabilities are read only if the result depends on them.
+    pub(crate) fn caller(&self, process: Process) -> IoctlCaller {
+        let capabilities = match self {
+            Self::SetFlags { .. } | Self::SetLabel(_) | Self::Trim(_) | Self::Quota { .. } | Self::ShutDown => {
+                capabilities::of(process.pid, process.caller.uid)
+            }
+            _ => Capabilities::default(),
+        };
+        IoctlCaller { process, capabilities }
     }
 }
 

@@ -1,10 +1,9 @@
 //! Converts between the types of the filesystem and those of fuser.
 
-use fs_core::types::attr::{Attr, Caller, Capabilities, FileKind, NewTime, SetXattr};
-use fuser::{FileAttr, FileType, INodeNo, Mode, Request, TimeOrNow, XattrFlags};
+use fs_core::types::attr::{Attr, Caller, FileKind, NewTime};
+use fuser::{FileAttr, FileType, INodeNo, Mode, Request, TimeOrNow};
 
-use super::super::ioctl::{Ioctl, IoctlCaller};
-use super::super::{Errno, FuseNodeId, Process, capabilities, groups, linux};
+use super::super::{Errno, FuseNodeId, Process, linux};
 use super::time;
 
 impl From<INodeNo> for FuseNodeId {
@@ -34,24 +33,6 @@ pub(super) fn process(request: &Request) -> Process {
 /// it twice is harmless.
 pub(super) fn creator(request: &Request, umask: Mode) -> Caller {
     Caller { umask: umask.bits().into(), ..caller(request) }
-}
-
-/// The caller of an ioctl. Its capabilities are read only for a privileged ioctl.
-pub(super) fn ioctl_caller(request: &Request, ioctl: &Ioctl) -> IoctlCaller {
-    let process = process(request);
-    let capabilities =
-        if ioctl.is_privileged() { capabilities::of(process.pid, process.caller.uid) } else { Capabilities::default() };
-    IoctlCaller { process, capabilities }
-}
-
-/// The options of a SETXATTR. The kernel reports whether to clear the setgid bit only in the extended request, which
-/// this transport declines.
-pub(super) fn set_xattr(request: &Request, name: &[u8], flags: XattrFlags) -> Result<SetXattr, Errno> {
-    Ok(SetXattr {
-        mode: linux::xattr_mode(flags.bits().cast_unsigned())?,
-        setgid: groups::setgid(name, request.pid()),
-        counts_as: None,
-    })
 }
 
 /// `ino` is the inode number that stat(2) shows. In an entry, fuser uses the same field as the FUSE node ID.

@@ -3,13 +3,12 @@
 //! Each callback copies the borrowed arguments of its request, starts one handler, and replies with the result.
 
 use std::ffi::OsStr;
-use std::future::Future;
 use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::sync::Arc;
 
-use fs_core::types::attr::{SeekTarget, SetAttr};
+use fs_core::types::attr::{DirEntry, SeekTarget, SetAttr};
 use fuser::{
     CopyFileRangeFlags, FallocateFlags, FileHandle, FileType, Filesystem, Generation, INodeNo, InitFlags, IoctlFlags,
     KernelConfig, LockOwner, Mode, OpenFlags, Owner, PollEvents, PollNotifier, RenameFlags, ReplyAttr,
@@ -17,16 +16,19 @@ use fuser::{
     ReplyLseek, ReplyOpen, ReplyPoll, ReplyStatfs, ReplyWrite, ReplyXattr, Request, SecurityContext, Whence,
     WriteFlags, XattrFlags,
 };
+use futures_util::FutureExt;
 use support::features;
 
 use super::super::drive::OperationDriver;
-use super::super::interruption::Interruption;
-use super::super::ioctl::Ioctl;
-use super::super::service::Service;
-use super::super::{Errno, LookupResult, Reader, Requester, TransportOptions, linux};
+use super::super::{
+    Entry, Errno, Interruption, Ioctl, IoctlReply, Outcome, Reader, Requester, Service, TransportOptions, groups, linux,
+};
 use super::DestroyHook;
 use super::convert;
-use super::reply::{NO_HANDLE, open_flags, send_attributes, send_created, send_empty, send_entry, send_sized};
+use super::reply::{
+    Reply, send_attributes, send_created, send_data, send_empty, send_entry, send_lookup, send_opened, send_sized,
+    send_statfs,
+};
 
 /// The number of entries to look up for one READDIRPLUS reply.
 const READDIRPLUS_ENTRIES_MAX: usize = 128;
@@ -65,6 +67,21 @@ impl<S: Service> FuserTransport<S> {
     fn drive<F: Future<Output = ()> + Send + 'static>(&self, start: impl FnOnce(Arc<S>) -> F) {
         self.driver.drive(start(Arc::clone(&self.service)));
     }
+
+    /// As `drive`, and replies with the operation's error, or passes its value to `send`.
+    fn serve<R: Reply, T, F: Outcome<T> + 'static>(
+        &self,
+        reply: R,
+        send: impl FnOnce(R, T) + Send + 'static,
+        start: impl FnOnce(Arc<S>) -> F,
+    ) {
+        self.drive(|service| {
+            start(service).map(move |result| match result {
+                Ok(value) => send(reply, value),
+                Err(errno) => reply.fail(errno),
+            })
+        });
+    }
 }
 
 impl<S: Service> Filesystem for FuserTransport<S> {
@@ -92,13 +109,8 @@ impl<S: Service> Filesystem for FuserTransport<S> {
 
     fn lookup(&self, _request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
         let name = name.as_bytes().to_vec();
-        self.drive(|service| async move {
-            match service.lookup(Requester::none(), parent.into(), &name).await {
-                Ok(LookupResult::Entry(entry)) => send_entry(reply, Ok(entry)),
-                // Inode 0 makes a negative dentry with the timeout `valid`.
-                Ok(LookupResult::Nothing { valid }) => reply.entry(&valid, &convert::no_attr(), Generation(0)),
-                Err(errno) => reply.error(errno.into()),
-            }
+        self.serve(reply, send_lookup, |service| async move {
+            service.lookup(Requester::none(), parent.into(), &name).await
         });
     }
 
@@ -107,8 +119,10 @@ impl<S: Service> Filesystem for FuserTransport<S> {
     }
 
     fn getattr(&self, _request: &Request, ino: INodeNo, _handle: Option<FileHandle>, reply: ReplyAttr) {
-        self.drive(
-            |service| async move { send_attributes(reply, service.getattr(Requester::none(), ino.into()).await) },
+        self.serve(
+            reply,
+            send_attributes,
+            |service| async move { service.getattr(Requester::none(), ino.into()).await },
         );
     }
 
@@ -133,18 +147,13 @@ impl<S: Service> Filesystem for FuserTransport<S> {
             drop_privileges: false,
             counts_as: None,
         };
-        self.drive(|service| async move {
-            send_attributes(reply, service.setattr(Requester::none(), ino.into(), &change, process).await)
+        self.serve(reply, send_attributes, |service| async move {
+            service.setattr(Requester::none(), ino.into(), &change, process).await
         });
     }
 
     fn readlink(&self, _request: &Request, ino: INodeNo, reply: ReplyData) {
-        self.drive(|service| async move {
-            match service.readlink(ino.into()).await {
-                Ok(target) => reply.data(&target),
-                Err(errno) => reply.error(errno.into()),
-            }
-        });
+        self.serve(reply, send_data, |service| async move { service.readlink(ino.into()).await });
     }
 
     fn mknod(
@@ -164,8 +173,8 @@ impl<S: Service> Filesystem for FuserTransport<S> {
         let caller = convert::creator(request, umask);
         let mode = convert::mode(kind, permissions);
         let rdev = linux::device_parts(rdev);
-        self.drive(|service| async move {
-            send_entry(reply, service.mknod(Requester::none(), parent.into(), &name, mode, rdev, caller).await);
+        self.serve(reply, send_entry, |service| async move {
+            service.mknod(Requester::none(), parent.into(), &name, mode, rdev, caller).await
         });
     }
 
@@ -183,22 +192,24 @@ impl<S: Service> Filesystem for FuserTransport<S> {
         let mode = convert::mode(FileType::Directory, permissions);
         let name = name.as_bytes().to_vec();
         let caller = convert::creator(request, umask);
-        self.drive(|service| async move {
-            send_entry(reply, service.mkdir(Requester::none(), parent.into(), &name, mode, caller).await);
+        self.serve(reply, send_entry, |service| async move {
+            service.mkdir(Requester::none(), parent.into(), &name, mode, caller).await
         });
     }
 
     fn unlink(&self, _request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
         let name = name.as_bytes().to_vec();
-        self.drive(|service| async move {
-            send_empty(reply, service.unlink(Requester::none(), parent.into(), &name).await)
+        self.serve(reply, send_empty, |service| async move {
+            service.unlink(Requester::none(), parent.into(), &name).await
         });
     }
 
     fn rmdir(&self, _request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
         let name = name.as_bytes().to_vec();
-        self.drive(
-            |service| async move { send_empty(reply, service.rmdir(Requester::none(), parent.into(), &name).await) },
+        self.serve(
+            reply,
+            send_empty,
+            |service| async move { service.rmdir(Requester::none(), parent.into(), &name).await },
         );
     }
 
@@ -215,8 +226,8 @@ impl<S: Service> Filesystem for FuserTransport<S> {
         let name = name.as_bytes().to_vec();
         let caller = convert::caller(request);
         let target = target.as_os_str().as_bytes().to_vec();
-        self.drive(|service| async move {
-            send_entry(reply, service.symlink(Requester::none(), parent.into(), &name, &target, caller).await);
+        self.serve(reply, send_entry, |service| async move {
+            service.symlink(Requester::none(), parent.into(), &name, &target, caller).await
         });
     }
 
@@ -231,36 +242,30 @@ impl<S: Service> Filesystem for FuserTransport<S> {
         _owner: Option<Owner>,
         reply: ReplyEmpty,
     ) {
-        let flags = match linux::rename_flags(flags.bits()) {
-            Ok(flags) => flags,
-            Err(errno) => return reply.error(errno.into()),
-        };
         let name = name.as_bytes().to_vec();
         let new_name = new_name.as_bytes().to_vec();
         let caller = convert::caller(request);
-        self.drive(|service| async move {
-            let source = (parent.into(), &*name);
-            let target = (new_parent.into(), &*new_name);
-            send_empty(reply, service.rename(Requester::none(), source, target, flags, caller).await);
+        self.serve(reply, send_empty, |service| async move {
+            let flags = linux::rename_flags(flags.bits())?;
+            service
+                .rename(Requester::none(), (parent.into(), &name), (new_parent.into(), &new_name), flags, caller)
+                .await
         });
     }
 
     fn link(&self, request: &Request, ino: INodeNo, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
         let name = name.as_bytes().to_vec();
         let caller = convert::caller(request);
-        self.drive(|service| async move {
-            send_entry(reply, service.link(Requester::none(), ino.into(), parent.into(), &name, caller).await);
+        self.serve(reply, send_entry, |service| async move {
+            service.link(Requester::none(), ino.into(), parent.into(), &name, caller).await
         });
     }
 
     fn open(&self, request: &Request, ino: INodeNo, flags: OpenFlags, _drop_privileges: bool, reply: ReplyOpen) {
         let flags = linux::open_flags(flags.0.cast_unsigned());
         let caller = convert::caller(request);
-        self.drive(|service| async move {
-            match service.open(Requester::none(), ino.into(), flags, caller).await {
-                Ok(opened) => reply.opened(NO_HANDLE, open_flags(opened)),
-                Err(errno) => reply.error(errno.into()),
-            }
+        self.serve(reply, send_opened, |service| async move {
+            service.open(Requester::none(), ino.into(), flags, caller).await
         });
     }
 
@@ -282,11 +287,8 @@ impl<S: Service> Filesystem for FuserTransport<S> {
         let caller = convert::creator(request, umask);
         let exclusive = linux::is_exclusive(flags.0.cast_unsigned());
         let flags = linux::open_flags(flags.0.cast_unsigned());
-        self.drive(|service| async move {
-            send_created(
-                reply,
-                service.create(Requester::none(), parent.into(), &name, mode, exclusive, flags, caller).await,
-            );
+        self.serve(reply, send_created, |service| async move {
+            service.create(Requester::none(), parent.into(), &name, mode, exclusive, flags, caller).await
         });
     }
 
@@ -305,8 +307,8 @@ impl<S: Service> Filesystem for FuserTransport<S> {
         let mode = convert::mode(FileType::RegularFile, permissions);
         let caller = convert::creator(request, umask);
         let flags = linux::open_flags(flags.0.cast_unsigned());
-        self.drive(|service| async move {
-            send_created(reply, service.tmpfile(Requester::none(), parent.into(), mode, flags, caller).await)
+        self.serve(reply, send_created, |service| async move {
+            service.tmpfile(Requester::none(), parent.into(), mode, flags, caller).await
         });
     }
 
@@ -322,11 +324,8 @@ impl<S: Service> Filesystem for FuserTransport<S> {
         reply: ReplyData,
     ) {
         let reader = if owner.is_some() { Reader::Process } else { Reader::PageCache };
-        self.drive(|service| async move {
-            match service.read(Requester::none(), ino.into(), offset, size, reader).await {
-                Ok(data) => reply.data(&data),
-                Err(errno) => reply.error(errno.into()),
-            }
+        self.serve(reply, send_data, |service| async move {
+            service.read(Requester::none(), ino.into(), offset, size, reader).await
         });
     }
 
@@ -346,11 +345,8 @@ impl<S: Service> Filesystem for FuserTransport<S> {
         let process = convert::process(request);
         let from_cache = write_flags.contains(WriteFlags::FUSE_WRITE_CACHE);
         let flags = linux::write_flags(flags.0.cast_unsigned(), from_cache, false);
-        self.drive(|service| async move {
-            match service.write(Requester::none(), ino.into(), offset, data, flags, process).await {
-                Ok(written) => reply.written(written),
-                Err(errno) => reply.error(errno.into()),
-            }
+        self.serve(reply, ReplyWrite::written, |service| async move {
+            service.write(Requester::none(), ino.into(), offset, data, flags, process).await
         });
     }
 
@@ -362,19 +358,16 @@ impl<S: Service> Filesystem for FuserTransport<S> {
     }
 
     fn fsync(&self, _request: &Request, ino: INodeNo, _handle: FileHandle, _data_only: bool, reply: ReplyEmpty) {
-        self.drive(|service| async move { send_empty(reply, service.fsync(ino.into()).await) });
+        self.serve(reply, send_empty, |service| async move { service.fsync(ino.into()).await });
     }
 
     fn readdir(&self, _request: &Request, ino: INodeNo, _handle: FileHandle, after: u64, mut reply: ReplyDirectory) {
         self.drive(|service| async move {
-            let listed = service
-                .readdir(Requester::none(), ino.into(), after, &mut |entry| {
-                    let ino = INodeNo(entry.ino.get());
-                    let kind = convert::file_type(entry.kind);
-                    !reply.add(ino, entry.cookie, kind, OsStr::from_bytes(&entry.name))
-                })
-                .await;
-            match listed {
+            let mut add = |entry: &DirEntry| {
+                let name = OsStr::from_bytes(&entry.name);
+                !reply.add(INodeNo(entry.ino.get()), entry.cookie, convert::file_type(entry.kind), name)
+            };
+            match service.readdir(Requester::none(), ino.into(), after, &mut add).await {
                 Ok(()) => reply.ok(),
                 Err(errno) => reply.error(errno.into()),
             }
@@ -390,15 +383,12 @@ impl<S: Service> Filesystem for FuserTransport<S> {
         mut reply: ReplyDirectoryPlus,
     ) {
         self.drive(|service| async move {
-            let listed = service
-                .readdirplus(Requester::none(), ino.into(), after, READDIRPLUS_ENTRIES_MAX, &mut |name, entry| {
-                    let attr = convert::file_attr(&entry.attr, entry.attr.ino.get());
-                    let generation = Generation(entry.attr.generation);
-                    let text = OsStr::from_bytes(&name.name);
-                    !reply.add(name.cookie, text, &entry.valid, &attr, generation)
-                })
-                .await;
-            match listed {
+            let mut add = |name: &DirEntry, entry: &Entry| {
+                let attr = convert::file_attr(&entry.attr, entry.attr.ino.get());
+                let generation = Generation(entry.attr.generation);
+                !reply.add(name.cookie, OsStr::from_bytes(&name.name), &entry.valid, &attr, generation)
+            };
+            match service.readdirplus(Requester::none(), ino.into(), after, READDIRPLUS_ENTRIES_MAX, &mut add).await {
                 Ok(()) => reply.ok(),
                 Err(errno) => reply.error(errno.into()),
             }
@@ -406,32 +396,18 @@ impl<S: Service> Filesystem for FuserTransport<S> {
     }
 
     fn fsyncdir(&self, _request: &Request, ino: INodeNo, _handle: FileHandle, _data_only: bool, reply: ReplyEmpty) {
-        self.drive(|service| async move { send_empty(reply, service.fsync(ino.into()).await) });
+        self.serve(reply, send_empty, |service| async move { service.fsync(ino.into()).await });
     }
 
     fn syncfs(&self, _request: &Request, _ino: INodeNo, reply: ReplyEmpty) {
         if features::is_withheld(features::MINOR_SYNCFS) {
             return reply.error(Errno::NOSYS.into());
         }
-        self.drive(|service| async move { send_empty(reply, service.syncfs().await) });
+        self.serve(reply, send_empty, |service| async move { service.syncfs().await });
     }
 
     fn statfs(&self, _request: &Request, ino: INodeNo, reply: ReplyStatfs) {
-        self.drive(|service| async move {
-            match service.statfs(ino.into()).await {
-                Ok(statfs) => reply.statfs(
-                    statfs.blocks_total,
-                    statfs.blocks_free,
-                    statfs.blocks_available,
-                    statfs.inodes_total,
-                    statfs.inodes_free,
-                    statfs.block_size_bytes,
-                    statfs.name_max_bytes,
-                    statfs.block_size_bytes,
-                ),
-                Err(errno) => reply.error(errno.into()),
-            }
-        });
+        self.serve(reply, send_statfs, |service| async move { service.statfs(ino.into()).await });
     }
 
     fn lseek(
@@ -447,11 +423,8 @@ impl<S: Service> Filesystem for FuserTransport<S> {
             Whence::Data => SeekTarget::Data,
             Whence::Hole => SeekTarget::Hole,
         };
-        self.drive(|service| async move {
-            match service.seek(ino.into(), offset.cast_signed(), target).await {
-                Ok(found) => reply.offset(found.cast_unsigned()),
-                Err(errno) => reply.error(errno.into()),
-            }
+        self.serve(reply, ReplyLseek::offset, |service| async move {
+            service.seek(ino.into(), offset.cast_signed(), target).await.map(i64::cast_unsigned)
         });
     }
 
@@ -469,32 +442,30 @@ impl<S: Service> Filesystem for FuserTransport<S> {
         let name = name.as_bytes().to_vec();
         let value = value.to_vec();
         let process = convert::process(request);
-        let how = match convert::set_xattr(request, &name, flags) {
-            Ok(how) => how,
-            Err(errno) => return reply.error(errno.into()),
-        };
-        self.drive(|service| async move {
-            send_empty(reply, service.setxattr(Requester::none(), ino.into(), &name, &value, &how, process).await);
+        // The kernel reports whether to clear the setgid bit only in the extended request, which `init` declines.
+        let how = groups::set_xattr(&name, process.pid, flags.bits().cast_unsigned(), None);
+        self.serve(reply, send_empty, |service| async move {
+            service.setxattr(Requester::none(), ino.into(), &name, &value, &how?, process).await
         });
     }
 
     fn getxattr(&self, _request: &Request, ino: INodeNo, name: &OsStr, size: u32, reply: ReplyXattr) {
         let name = name.as_bytes().to_vec();
-        self.drive(|service| async move {
-            send_sized(reply, size, service.getxattr(Requester::none(), ino.into(), &name).await)
+        self.serve(reply, send_sized(size), |service| async move {
+            service.getxattr(Requester::none(), ino.into(), &name).await
         });
     }
 
     fn listxattr(&self, request: &Request, ino: INodeNo, size: u32, reply: ReplyXattr) {
         let caller = convert::caller(request);
-        self.drive(|service| async move { send_sized(reply, size, service.listxattr(ino.into(), caller).await) });
+        self.serve(reply, send_sized(size), |service| async move { service.listxattr(ino.into(), caller).await });
     }
 
     fn removexattr(&self, request: &Request, ino: INodeNo, name: &OsStr, reply: ReplyEmpty) {
         let name = name.as_bytes().to_vec();
         let process = convert::process(request);
-        self.drive(|service| async move {
-            send_empty(reply, service.removexattr(Requester::none(), ino.into(), &name, process).await)
+        self.serve(reply, send_empty, |service| async move {
+            service.removexattr(Requester::none(), ino.into(), &name, process).await
         });
     }
 
@@ -509,17 +480,9 @@ impl<S: Service> Filesystem for FuserTransport<S> {
         reply: ReplyEmpty,
     ) {
         let caller = convert::caller(request);
-        let how = linux::allocation(mode.bits().cast_unsigned());
-        let how = match how {
-            Ok(how) => how,
-            Err(errno) => return reply.error(errno.into()),
-        };
-        self.drive(|service| async move {
-            let never = Interruption::never();
-            send_empty(
-                reply,
-                service.fallocate(Requester::none(), ino.into(), offset, length, how, caller, never).await,
-            );
+        self.serve(reply, send_empty, |service| async move {
+            let how = linux::allocation(mode.bits().cast_unsigned())?;
+            service.fallocate(Requester::none(), ino.into(), offset, length, how, caller, Interruption::never()).await
         });
     }
 
@@ -538,12 +501,10 @@ impl<S: Service> Filesystem for FuserTransport<S> {
             Ok(ioctl) => ioctl,
             Err(errno) => return reply.error(errno.into()),
         };
-        let caller = convert::ioctl_caller(request, &ioctl);
-        self.drive(|service| async move {
-            match service.ioctl(ino.into(), ioctl, caller, Interruption::never()).await {
-                Ok(output) => reply.ioctl(0, &output.bytes(usize::try_from(out_size).unwrap_or(usize::MAX))),
-                Err(errno) => reply.error(errno.into()),
-            }
+        let caller = ioctl.caller(convert::process(request));
+        let send = move |reply: ReplyIoctl, output: IoctlReply| reply.ioctl(0, &output.bytes(out_size as usize));
+        self.serve(reply, send, |service| async move {
+            service.ioctl(ino.into(), ioctl, caller, Interruption::never()).await
         });
     }
 
@@ -579,16 +540,10 @@ impl<S: Service> Filesystem for FuserTransport<S> {
             return reply.error(Errno::INVAL.into());
         }
         let caller = convert::caller(request);
-        self.drive(|service| async move {
+        self.serve(reply, ReplyCopyFileRange::copied, |service| async move {
             let source = (source.into(), source_offset);
             let target = (target.into(), target_offset);
-            match service
-                .copy_file_range(Requester::none(), source, target, length, caller, Interruption::never())
-                .await
-            {
-                Ok(copied) => reply.copied(copied),
-                Err(errno) => reply.error(errno.into()),
-            }
+            service.copy_file_range(Requester::none(), source, target, length, caller, Interruption::never()).await
         });
     }
 }

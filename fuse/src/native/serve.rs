@@ -4,18 +4,18 @@ use std::sync::Arc;
 
 use fs_core::glock::calls::CallRecord;
 use fs_core::glock::interrupt::{Interrupt, interruptible_by};
-use fs_core::types::attr::{Caller, Capabilities, SetXattr, Setgid};
+use fs_core::types::attr::{Caller, DirEntry};
 use fs_core::types::fast::boxed;
 use futures_util::future::{BoxFuture, Either};
 use support::features::{self, READ_MAX_BYTES};
 
 use super::super::drive::OperationDriver;
 use super::super::interruption::{InFlightRequests, Interruption, RequestSummary};
-use super::super::ioctl::{Ioctl, IoctlCaller};
+use super::super::ioctl::Ioctl;
 use super::super::requester::{self, Intent};
 use super::super::service::Service;
 use super::super::signals::FatalSignal;
-use super::super::{Entry, Errno, LookupResult, Reader, Requester, capabilities, groups, linux, polled};
+use super::super::{Entry, Errno, LookupResult, Reader, Requester, groups, linux, polled};
 use super::abi::UNIQUE_INTERRUPT;
 use super::abi::flags::write;
 use super::abi::opcode::Opcode;
@@ -27,7 +27,7 @@ use super::notify::{Pages, Retrievals};
 use super::read_token::ReadTokenGuard;
 use super::readers::Readers;
 use super::reply::{DirentBuffer, FuseReply};
-use super::request::{CopyFileRange, FuseRequest, Readdir, RequestHeader, WriteRequest};
+use super::request::{FuseRequest, Readdir, RequestHeader, WriteRequest};
 use super::sources::WorkSelector;
 use super::writes::{RunningWrite, WritePart, WritePosition, Writes};
 
@@ -280,15 +280,7 @@ impl<S: Service> Shared<S> {
         let watch = self.service.may_wait().then(|| reply.watch_change()).flatten();
         let operation = boxed(move || async move {
             let Some(reply) = reply.admitted(&requester).await else { return };
-            match request {
-                FuseRequest::Readdir(_) | FuseRequest::Readdirplus(_) => {
-                    read_directory(&*service, &requester, &header, &request, data_max_bytes, reply).await
-                }
-                FuseRequest::Read { len_bytes, .. } if len_bytes > data_max_bytes.max(READ_MAX_BYTES) => {
-                    reply.error(Errno::INVAL)
-                }
-                request => call_service(&*service, &requester, &header, request, interruption, reply).await,
-            }
+            call_service(&*service, &requester, &header, request, interruption, data_max_bytes, reply).await;
         });
         self.drive(&header, intent, watch, operation);
     }
@@ -338,45 +330,19 @@ impl Interrupt for RequestInterrupt {
     }
 }
 
-/// Serves READDIR and READDIRPLUS. The service adds entries to the reply until it is full.
-async fn read_directory<S: Service>(
-    service: &S,
-    requester: &Requester,
-    header: &RequestHeader,
-    request: &FuseRequest,
-    len_max: u32,
-    reply: FuseReply,
-) {
-    let dirents = |request: &Readdir| DirentBuffer::new(usize::try_from(request.len_bytes.min(len_max)).unwrap_or(0));
-    match request {
-        FuseRequest::Readdir(request) => {
-            let mut dirents = dirents(request);
-            let listed = service.readdir(requester, header.node, request.after, &mut |entry| dirents.add(entry)).await;
-            reply.result(listed, |reply, ()| reply.bytes(dirents.bytes()));
-        }
-        FuseRequest::Readdirplus(request) => {
-            let mut dirents = dirents(request);
-            let count_max = dirents.count_max();
-            let mut add = |name: &fs_core::types::attr::DirEntry, entry: &_| {
-                dirents.has_space_for(name) && dirents.add_with_attributes(name, &reply.bind(entry))
-            };
-            let listed = service.readdirplus(requester, header.node, request.after, count_max, &mut add).await;
-            reply.result(listed, |reply, ()| reply.bytes(dirents.bytes()));
-        }
-        _ => reply.error(Errno::NOSYS),
-    }
-}
-
 async fn call_service<S: Service>(
     service: &S,
     requester: &Requester,
     header: &RequestHeader,
     request: FuseRequest,
     interruption: Interruption,
+    data_max_bytes: u32,
     reply: FuseReply,
 ) {
     let &RequestHeader { node, caller, .. } = header;
     let is_parallel = || requester.intent.is_direct && service.has_parallel_writes();
+    let send_entry = |reply: FuseReply, entry: Entry| reply.entry(&entry);
+    let dirents = |request: &Readdir| DirentBuffer::new(request.len_bytes.min(data_max_bytes) as usize);
     match request {
         FuseRequest::Lookup { name } => {
             reply.result(service.lookup(requester, node, &name).await, |reply, found| match found {
@@ -392,11 +358,18 @@ async fn call_service<S: Service>(
             reply.result(changed, |reply, found| reply.attributes(&found));
         }
         FuseRequest::Readlink => reply.result(service.readlink(node).await, |reply, target| reply.bytes(&target)),
-        FuseRequest::Symlink { .. }
-        | FuseRequest::Mknod { .. }
-        | FuseRequest::Mkdir { .. }
-        | FuseRequest::Link { .. } => {
-            reply.result(create_entry(service, requester, header, request).await, |reply, entry| reply.entry(&entry));
+        FuseRequest::Symlink { name, target } => {
+            reply.result(service.symlink(requester, node, &name, &target, caller).await, send_entry)
+        }
+        FuseRequest::Mknod { name, mode, rdev, umask } => {
+            let rdev = linux::device_parts(rdev);
+            reply.result(service.mknod(requester, node, &name, mode, rdev, header.creator(umask)).await, send_entry);
+        }
+        FuseRequest::Mkdir { name, mode, umask } => {
+            reply.result(service.mkdir(requester, node, &name, mode, header.creator(umask)).await, send_entry)
+        }
+        FuseRequest::Link { source, name } => {
+            reply.result(service.link(requester, source, node, &name, caller).await, send_entry)
         }
         FuseRequest::Create { name, mode, umask, flags, .. } => {
             let exclusive = linux::is_exclusive(flags);
@@ -425,6 +398,24 @@ async fn call_service<S: Service>(
             });
         }
         FuseRequest::Opendir { .. } => reply.opened_directory(service.opendir(node).await),
+        // The service adds entries to the reply until it is full.
+        FuseRequest::Readdir(request) => {
+            let mut dirents = dirents(&request);
+            let listed = service.readdir(requester, node, request.after, &mut |entry| dirents.add(entry)).await;
+            reply.result(listed, |reply, ()| reply.bytes(dirents.bytes()));
+        }
+        FuseRequest::Readdirplus(request) => {
+            let mut dirents = dirents(&request);
+            let count_max = dirents.count_max();
+            let mut add = |name: &DirEntry, entry: &_| {
+                dirents.has_space_for(name) && dirents.add_with_attributes(name, &reply.bind(entry))
+            };
+            let listed = service.readdirplus(requester, node, request.after, count_max, &mut add).await;
+            reply.result(listed, |reply, ()| reply.bytes(dirents.bytes()));
+        }
+        FuseRequest::Read { len_bytes, .. } if len_bytes > data_max_bytes.max(READ_MAX_BYTES) => {
+            reply.error(Errno::INVAL)
+        }
         FuseRequest::Read { offset_bytes, len_bytes, owner, .. } => {
             // Only a direct read names a lock owner; a read for the page cache has none.
             let reader = if owner.is_some() { Reader::Process } else { Reader::PageCache };
@@ -458,10 +449,12 @@ async fn call_service<S: Service>(
                 reply.block(device_offset.map_or(0, |device_offset| device_offset / size))
             });
         }
-        FuseRequest::Setxattr { name, value, flags, kill_sgid } => match set_xattr(header, &name, flags, kill_sgid) {
-            Ok(how) => reply.empty(service.setxattr(requester, node, &name, &value, &how, header.process()).await),
-            Err(errno) => reply.error(errno),
-        },
+        FuseRequest::Setxattr { name, value, flags, kill_sgid } => {
+            match groups::set_xattr(&name, header.pid, flags, kill_sgid) {
+                Ok(how) => reply.empty(service.setxattr(requester, node, &name, &value, &how, header.process()).await),
+                Err(errno) => reply.error(errno),
+            }
+        }
         FuseRequest::Getxattr { name, size_bytes } => {
             let value = service.getxattr(requester, node, &name).await;
             reply.result(value, |reply, value| reply.xattr(&value, size_bytes));
@@ -481,7 +474,7 @@ async fn call_service<S: Service>(
         }
         FuseRequest::Ioctl { command, data, out_size_bytes, .. } => match Ioctl::parse(command, &data) {
             Ok(request) => {
-                let ioctl_caller = identify_ioctl_caller(header, &request);
+                let ioctl_caller = request.caller(header.process());
                 let result = service.ioctl(node, request, ioctl_caller, interruption).await;
                 let len_max = usize::try_from(out_size_bytes).unwrap_or(usize::MAX);
                 reply.result(result, |reply, output| reply.ioctl(&output.bytes(len_max)));
@@ -489,19 +482,22 @@ async fn call_service<S: Service>(
             Err(errno) => reply.error(errno),
         },
         FuseRequest::Fallocate { offset_bytes, len_bytes, mode, .. } => match linux::allocation(mode) {
-            Ok(how) => {
-                reply.empty(
-                    service.fallocate(requester, node, offset_bytes, len_bytes, how, caller, interruption).await,
-                );
-            }
+            Ok(how) => reply
+                .empty(service.fallocate(requester, node, offset_bytes, len_bytes, how, caller, interruption).await),
             Err(errno) => reply.error(errno),
         },
-        FuseRequest::CopyFileRange(request) => {
-            let copied = copy(service, requester, header, &request, interruption).await;
-            reply.result(copied, |reply, copied| match header.opcode {
-                Opcode::COPY_FILE_RANGE_64 => reply.copied(copied),
-                _ => reply.written(u32::try_from(copied).unwrap_or(u32::MAX)),
-            });
+        FuseRequest::CopyFileRange(copy) if copy.flags != 0 => reply.error(Errno::INVAL),
+        FuseRequest::CopyFileRange(copy) => {
+            let source = (node, copy.source_offset_bytes);
+            let target = (copy.target, copy.target_offset_bytes);
+            // The reply to the older opcode has a 32-bit count.
+            let is_wide = header.opcode == Opcode::COPY_FILE_RANGE_64;
+            let len_bytes = if is_wide { copy.len_bytes } else { copy.len_bytes.min(u32::MAX.into()) };
+            match service.copy_file_range(requester, source, target, len_bytes, caller, interruption).await {
+                Ok(copied) if is_wide => reply.copied(copied),
+                Ok(copied) => reply.written(u32::try_from(copied).unwrap_or(u32::MAX)),
+                Err(errno) => reply.error(errno),
+            }
         }
         // After the first ENOSYS, the kernel handles these itself or reports them as unsupported. STATX could add only
         // a birth time to GETATTR, and the format has none. Without file locks, FLUSH has no work.
@@ -511,64 +507,8 @@ async fn call_service<S: Service>(
         // The callers of this function have handled these.
         FuseRequest::Forget(_)
         | FuseRequest::Write(_)
-        | FuseRequest::Readdir(_)
-        | FuseRequest::Readdirplus(_)
         | FuseRequest::Interrupt { .. }
         | FuseRequest::Destroy
         | FuseRequest::NotifyReply { .. } => reply.error(Errno::NOSYS),
-    }
-}
-
-fn identify_ioctl_caller(header: &RequestHeader, request: &Ioctl) -> IoctlCaller {
-    let capabilities =
-        if request.is_privileged() { capabilities::of(header.pid, header.caller.uid) } else { Capabilities::default() };
-    IoctlCaller { process: header.process(), capabilities }
-}
-
-async fn copy<S: Service>(
-    service: &S,
-    requester: &Requester,
-    header: &RequestHeader,
-    request: &CopyFileRange,
-    interruption: Interruption,
-) -> Result<u64, Errno> {
-    if request.flags != 0 {
-        return Err(Errno::INVAL);
-    }
-    let source = (header.node, request.source_offset_bytes);
-    let target = (request.target, request.target_offset_bytes);
-    // The reply to the older opcode has a 32-bit count.
-    let len = if header.opcode == Opcode::COPY_FILE_RANGE_64 { u64::MAX } else { u64::from(u32::MAX) };
-    service.copy_file_range(requester, source, target, request.len_bytes.min(len), header.caller, interruption).await
-}
-
-/// The options of a SETXATTR. `kill_sgid` is the kernel's decision about the setgid bit, if the request has one.
-fn set_xattr(header: &RequestHeader, name: &[u8], flags: u32, kill_sgid: Option<bool>) -> Result<SetXattr, Errno> {
-    let setgid = match kill_sgid {
-        Some(true) => Setgid::Clear,
-        Some(false) => Setgid::Keep,
-        None => groups::setgid(name, header.pid),
-    };
-    Ok(SetXattr { mode: linux::xattr_mode(flags)?, setgid, counts_as: None })
-}
-
-/// Serves SYMLINK, MKNOD, MKDIR and LINK, which create a directory entry.
-async fn create_entry<S: Service>(
-    service: &S,
-    requester: &Requester,
-    header: &RequestHeader,
-    request: FuseRequest,
-) -> Result<Entry, Errno> {
-    let &RequestHeader { node: parent, caller, .. } = header;
-    match request {
-        FuseRequest::Symlink { name, target, .. } => service.symlink(requester, parent, &name, &target, caller).await,
-        FuseRequest::Mknod { name, mode, rdev, umask, .. } => {
-            service.mknod(requester, parent, &name, mode, linux::device_parts(rdev), header.creator(umask)).await
-        }
-        FuseRequest::Mkdir { name, mode, umask, .. } => {
-            service.mkdir(requester, parent, &name, mode, header.creator(umask)).await
-        }
-        FuseRequest::Link { source, name } => service.link(requester, source, parent, &name, caller).await,
-        _ => Err(Errno::NOSYS),
     }
 }
