@@ -369,7 +369,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let source = Source { kind: FsType::Fuse, device: Path::new("null"), block_bytes: 0 };
     syscall::mount(&fuse, source, &dir, rustix::mount::MountFlags::empty(), &[])?;
     let service = Arc::new(NullFs::new(&options));
-    let session = Session::open(fuse, service, runtime.handle().clone(), options)?;
+    let session = Session::open(fuse, service, runtime.handle().clone(), options, None)?;
     syscall::set_readahead(syscall::mounted_at(&dir)?.fs, options.write_max_bytes);
     drop(session.run()?);
     Ok(())

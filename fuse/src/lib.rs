@@ -33,8 +33,7 @@ pub use drive::SimulatedTasks;
 pub use interruption::{InFlightRequests, Interruption, RequestSummary};
 pub use ioctl::{Ioctl, IoctlCaller, IoctlReply, Trim};
 pub use lock::{AdvisoryLock, LockKind};
-pub use native::READER_NAME;
-pub use native::{Notifier, Pages};
+pub use native::{Notifier, Pages, READER_NAME};
 pub use requester::Requester;
 pub use service::{
     AttributeService, DataService, DirectoryService, EntryService, IoctlService, Outcome, Service, SpaceService,

@@ -35,16 +35,12 @@ pub struct Ended {
 }
 
 impl<S: Service> Session<S> {
-    /// Performs the INIT handshake on `fuse`, the `/dev/fuse` descriptor of a mount.
+    /// Performs the INIT handshake on `fuse`, the `/dev/fuse` descriptor of a mount. With an interceptor, the
+    /// connection may be one that an earlier daemon has opened.
     ///
     /// # Errors
     /// Those of reading from or writing to `/dev/fuse`.
-    pub fn open(fuse: OwnedFd, service: Arc<S>, runtime: Handle, options: TransportOptions) -> io::Result<Self> {
-        Self::open_tracked(fuse, service, runtime, options, None)
-    }
-
-    /// The same with an interceptor. The connection may be one that an earlier daemon has opened.
-    pub fn open_tracked(
+    pub fn open(
         fuse: OwnedFd,
         service: Arc<S>,
         runtime: Handle,

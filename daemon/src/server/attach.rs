@@ -77,7 +77,7 @@ pub(super) fn take_over(
     let inheritance = Some(inheritance);
     let options = transport_options(&plan.options);
     let interceptor = tracker.clone().map(|it| it as _);
-    let session = Session::open_tracked(fuse, handlers, runtime.handle().clone(), options, interceptor)?;
+    let session = Session::open(fuse, handlers, runtime.handle().clone(), options, interceptor)?;
     Ok(Attached { session, fs, mount_id: description.mount_id, kind, ledger, tracker, inheritance })
 }
 
@@ -165,7 +165,7 @@ pub(super) fn attach(
         let tracker = ledger.clone().filter(|_| !options.single).map(track).transpose()?;
         let options = transport_options(&options);
         let interceptor = tracker.clone().map(|it| it as _);
-        let session = Session::open_tracked(fuse, handlers, runtime.handle().clone(), options, interceptor)?;
+        let session = Session::open(fuse, handlers, runtime.handle().clone(), options, interceptor)?;
         // With several requests in flight, the device reads while the daemon copies.
         syscall::set_readahead(mount.fs, options.write_max_bytes.saturating_mul(4));
         Ok(Attached { session, fs: mount.fs, mount_id: mount.id, kind, ledger, tracker, inheritance: None })

@@ -7,7 +7,7 @@ use super::pending::{Scope, owner_of};
 use crate::types::InodeNo;
 
 /// The changes of an inode that the end of the process would lose.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Unsynced {
     /// The last transaction with such a change; 0 if there is none.
     pub transaction: u64,

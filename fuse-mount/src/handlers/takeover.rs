@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use cluster::id::Tick;
 use fs_core::glock::service::Name;
+use fs_core::journal::Unsynced;
 use fs_core::ops::handle::Orphan;
 use fs_core::types::addr::InodeNo;
 use fuse::{EntryService, Errno, FuseNodeId, Requester};
@@ -17,7 +18,7 @@ use node::linux::clock::now;
 use parking_lot::Mutex;
 
 use super::Handlers;
-use crate::takeover::{InheritedInode, Ledger, TrackedService, UnsyncedState};
+use crate::takeover::{InheritedInode, Ledger, TrackedService};
 
 /// Whether the daemon fails all operations, and another one will replace it.
 pub type IsSuperseded = Box<dyn Fn() -> bool + Send + Sync>;
@@ -77,17 +78,9 @@ impl TrackedService for TrackedHandlers {
         self.handlers.coherence.discard_pages(node, &range);
     }
 
-    fn unsynced(&self, node: FuseNodeId) -> UnsyncedState {
+    fn unsynced(&self, node: FuseNodeId) -> Unsynced {
         let fs = &self.handlers.fs;
-        let found = fs.unsynced(self.handlers.inode(node).unwrap_or_else(|_| fs.root()));
-        UnsyncedState {
-            transaction: found.transaction,
-            content: found.content,
-            has_data: found.has_data,
-            durable: found.durable,
-            syncs_begun: found.syncs_begun,
-            syncs_done: found.syncs_done,
-        }
+        fs.unsynced(self.handlers.inode(node).unwrap_or_else(|_| fs.root()))
     }
 
     fn path(&self, node: FuseNodeId) -> Vec<u8> {

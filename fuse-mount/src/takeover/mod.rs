@@ -26,7 +26,7 @@ pub use directory_watch::{DirectoryWatch, InheritedDirectory, OpenDirectory, Ope
 pub(crate) use ledger::{DentryStore, StoredDentry};
 pub use ledger::{HeaderField, Ledger};
 pub use service::{DIRECTORY_LOCK, GrantedLock, PeerLosses, Rewrite, SurvivorLocks, SyncCheck, TrackerHost};
-pub(crate) use service::{InheritedInode, TrackedService, UnsyncedState};
+pub(crate) use service::{InheritedInode, TrackedService};
 pub use standby::ConnectionStandby;
 pub(crate) use tracker::Inventory;
 pub use tracker::{Tracker, listed_inodes, unsettled_loss};

@@ -4,6 +4,7 @@
 use std::ops::Range;
 use std::sync::Arc;
 
+use fs_core::journal::Unsynced;
 use fuse::{AdvisoryLock, Errno, FuseNodeId, Requester};
 use futures_util::future::BoxFuture;
 use node::runtime::platform::Clock;
@@ -44,21 +45,6 @@ pub struct InheritedInode {
     pub is_linkable: bool,
     /// A guardian has failed a write whose data is in the page cache.
     pub has_failed_write: bool,
-}
-
-/// The changes of an inode that a crash would lose, and the progress of the journal.
-#[derive(Debug, Clone, Copy, Default)]
-pub struct UnsyncedState {
-    /// The last transaction with such a change; 0 if there is none.
-    pub transaction: u64,
-    /// The same, for changes of more than timestamps.
-    pub content: u64,
-    pub has_data: bool,
-    /// The last transaction that is on the disk.
-    pub durable: u64,
-    /// The syncs of the whole node are numbered: the last one that has begun, and the last one that has succeeded.
-    pub syncs_begun: u64,
-    pub syncs_done: u64,
 }
 
 /// The lock manager, as the survivor of a failed peer needs it.
@@ -131,7 +117,7 @@ pub trait TrackedService: Send + Sync {
     /// Invalidates cached pages in the background, as after a write through them that has not reached the service.
     fn discard_pages(&self, node: FuseNodeId, range: Range<u64>);
 
-    fn unsynced(&self, node: FuseNodeId) -> UnsyncedState;
+    fn unsynced(&self, node: FuseNodeId) -> Unsynced;
 
     /// The path from the root by which this node has reached an inode; empty if it is unknown.
     fn path(&self, node: FuseNodeId) -> Vec<u8>;

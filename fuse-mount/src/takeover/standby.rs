@@ -458,7 +458,7 @@ impl StandbyState {
     }
 
     fn invalidate_unlocked_pages(&self, node: FuseNodeId) {
-        let kernel = Notifier::new(Arc::clone(&self.channel), Arc::default());
+        let kernel = Notifier::new(Arc::clone(&self.channel));
         for gap in self.unlocked_pages(node) {
             // An error means that the kernel has evicted the inode.
             kernel.invalidate_pages(node, gap.start, gap.end - gap.start).ok();

@@ -11,11 +11,9 @@ mod state;
 mod syscall;
 mod thread;
 
-pub use buffer::DataRequest;
-pub use buffer::Destination;
+pub use buffer::{DataRequest, Destination};
 pub use program::{Manager, is_lunfs, is_mount_command};
-pub use state::is_io_worker;
-pub use state::{ThreadState, WaitChannel};
+pub use state::{ThreadState, WaitChannel, is_io_worker};
 pub use thread::{
     is_in_exchange, is_in_read, is_in_rename, is_in_stat, is_in_sync, only_checks_permissions, truncates_in_write,
 };

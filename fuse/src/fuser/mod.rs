@@ -8,7 +8,7 @@ use std::thread::{self, JoinHandle, ThreadId};
 
 use super::TransportOptions;
 use super::drive::OperationDriver;
-use super::native::{FuseChannel, Notifier, Retrievals};
+use super::native::Notifier;
 use super::service::Service;
 
 mod convert;
@@ -83,8 +83,7 @@ impl<S: Service> FuserSession<S> {
 
     /// A sender of notifications on this connection.
     pub(crate) fn notifier(&self) -> Option<Notifier> {
-        let channel = FuseChannel::new(self.notifications.try_clone().ok()?);
-        Some(Notifier::new(Arc::new(channel), Arc::<Retrievals>::default()))
+        self.notifications.try_clone().ok().map(Notifier::from_fd)
     }
 
     /// Serves requests until the filesystem is unmounted, or DESTROY arrives.

@@ -9,7 +9,7 @@ use zerocopy::{FromBytes, Immutable, KnownLayout};
 
 use super::super::lock::{AdvisoryLock, LockKind};
 use super::super::{FuseNodeId, FuseProtocol};
-use super::abi::flags::{fsync, getattr, lock, open_request, read, release, setattr, setxattr, write};
+use super::abi::flags::{fsync, getattr, lock, read, setattr, setxattr};
 use super::abi::opcode::Opcode;
 use super::abi::requests::{
     BatchForgetIn, BmapIn, CopyFileRangeIn, CreateIn, FallocateIn, FileLock, FlushIn, ForgetIn, ForgetOne, FsyncIn,
@@ -101,17 +101,18 @@ pub(super) fn request(
         }
         Opcode::UNLINK => FuseRequest::Unlink { name: arguments.name()? },
         Opcode::RMDIR => FuseRequest::Rmdir { name: arguments.name()? },
-        Opcode::RENAME => arguments.rename(|arguments| Ok((arguments.take::<RenameIn>()?.newdir, 0)))?,
+        Opcode::RENAME => {
+            let RenameIn { newdir } = arguments.take()?;
+            arguments.rename(newdir, 0)?
+        }
         Opcode::RENAME2 => {
-            arguments.rename(|arguments| arguments.take().map(|raw: Rename2In| (raw.newdir, raw.flags)))?
+            let Rename2In { newdir, flags, .. } = arguments.take()?;
+            arguments.rename(newdir, flags)?
         }
         Opcode::LINK => {
             FuseRequest::Link { source: FuseNodeId(arguments.take::<LinkIn>()?.oldnodeid), name: arguments.name()? }
         }
-        Opcode::OPEN => {
-            let raw: OpenIn = arguments.take()?;
-            FuseRequest::Open { flags: raw.flags, kill_suidgid: raw.open_flags & open_request::KILL_SUIDGID != 0 }
-        }
+        Opcode::OPEN => FuseRequest::Open { flags: arguments.take::<OpenIn>()?.flags },
         Opcode::READ => {
             let raw: ReadIn = arguments.take()?;
             let owner = if_flagged(raw.read_flags, read::LOCKOWNER, raw.lock_owner);
@@ -120,15 +121,7 @@ pub(super) fn request(
         }
         Opcode::WRITE => FuseRequest::Write(arguments.write(data_len_bytes)?),
         Opcode::STATFS => FuseRequest::Statfs,
-        Opcode::RELEASE | Opcode::RELEASEDIR => {
-            let raw: ReleaseIn = arguments.take()?;
-            FuseRequest::Release {
-                handle: raw.fh,
-                flags: raw.flags,
-                flush: raw.release_flags & release::FLUSH != 0,
-                flock_unlock: if_flagged(raw.release_flags, release::FLOCK_UNLOCK, raw.lock_owner),
-            }
-        }
+        Opcode::RELEASE | Opcode::RELEASEDIR => FuseRequest::Release { handle: arguments.take::<ReleaseIn>()?.fh },
         Opcode::FSYNC | Opcode::FSYNCDIR => {
             let raw: FsyncIn = arguments.take()?;
             FuseRequest::Fsync { handle: raw.fh, data_only: raw.fsync_flags & fsync::FDATASYNC != 0 }
@@ -157,9 +150,8 @@ pub(super) fn request(
         }
         Opcode::ACCESS => FuseRequest::Access,
         Opcode::CREATE => {
-            let CreateIn { flags, mode, umask, open_flags } = arguments.take()?;
-            let kill_suidgid = open_flags & open_request::KILL_SUIDGID != 0;
-            FuseRequest::Create { name: arguments.name()?, mode, umask, flags, kill_suidgid }
+            let CreateIn { flags, mode, umask, .. } = arguments.take()?;
+            FuseRequest::Create { name: arguments.name()?, mode, umask, flags }
         }
         Opcode::TMPFILE => {
             let CreateIn { flags, mode, umask, .. } = arguments.take()?;
@@ -174,9 +166,9 @@ pub(super) fn request(
         }
         Opcode::DESTROY => FuseRequest::Destroy,
         Opcode::IOCTL => {
-            let IoctlIn { fh, flags, cmd, arg, in_size, out_size } = arguments.take()?;
+            let IoctlIn { fh, cmd, in_size, out_size, .. } = arguments.take()?;
             let data = arguments.bytes(in_size)?.to_vec();
-            FuseRequest::Ioctl { handle: fh, flags, command: cmd, argument: arg, data, out_size_bytes: out_size }
+            FuseRequest::Ioctl { handle: fh, command: cmd, data, out_size_bytes: out_size }
         }
         Opcode::POLL => FuseRequest::Poll,
         Opcode::NOTIFY_REPLY => {
@@ -250,11 +242,7 @@ impl<'a> Arguments<'a> {
         Ok(forgotten)
     }
 
-    fn rename(
-        &mut self,
-        to: impl FnOnce(&mut Self) -> Result<(u64, u32), DecodeError>,
-    ) -> Result<FuseRequest, DecodeError> {
-        let (newdir, flags) = to(self)?;
+    fn rename(&mut self, newdir: u64, flags: u32) -> Result<FuseRequest, DecodeError> {
         let name = self.name()?;
         let new_name = self.name()?;
         Ok(FuseRequest::Rename { name, new_parent: FuseNodeId(newdir), new_name, flags })
@@ -270,7 +258,6 @@ impl<'a> Arguments<'a> {
             offset_bytes: raw.offset,
             len_bytes: raw.size,
             write_flags: raw.write_flags,
-            owner: if_flagged(raw.write_flags, write::LOCKOWNER, raw.lock_owner),
             flags: raw.flags,
         })
     }

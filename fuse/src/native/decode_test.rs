@@ -171,7 +171,7 @@ fn each_sample_decodes_to_the_expected_request() {
                 FuseRequest::Rename { name, new_parent: FuseNodeId(10), new_name, flags: 2 }
             }
             Opcode::LINK => FuseRequest::Link { source: FuseNodeId(12), name: b"name".to_vec() },
-            Opcode::OPEN => FuseRequest::Open { flags: 0o1002, kill_suidgid: true },
+            Opcode::OPEN => FuseRequest::Open { flags: 0o1002 },
             Opcode::READ => {
                 FuseRequest::Read { handle: 5, offset_bytes: 4096, len_bytes: 8192, owner: Some(0xabc), flags: 2 }
             }
@@ -180,11 +180,10 @@ fn each_sample_decodes_to_the_expected_request() {
                 offset_bytes: 4096,
                 len_bytes: 4,
                 write_flags: 0b101,
-                owner: None,
                 flags: 0o2001,
             }),
-            Opcode::RELEASE => FuseRequest::Release { handle: 5, flags: 2, flush: true, flock_unlock: Some(0xabc) },
-            Opcode::RELEASEDIR => FuseRequest::Release { handle: 5, flags: 0, flush: false, flock_unlock: None },
+            Opcode::RELEASE => FuseRequest::Release { handle: 5 },
+            Opcode::RELEASEDIR => FuseRequest::Release { handle: 5 },
             Opcode::FSYNC => FuseRequest::Fsync { handle: 5, data_only: true },
             Opcode::FSYNCDIR => FuseRequest::Fsync { handle: 5, data_only: false },
             Opcode::SETXATTR => FuseRequest::Setxattr { name: name(), value: value(), flags: 1, kill_sgid: None },
@@ -196,25 +195,16 @@ fn each_sample_decodes_to_the_expected_request() {
             Opcode::GETLK => FuseRequest::Getlk { handle: 5, lock: lock(LockKind::Exclusive, false) },
             Opcode::SETLK => FuseRequest::Setlk { handle: 5, lock: lock(LockKind::Unlock, true), wait: false },
             Opcode::SETLKW => FuseRequest::Setlk { handle: 5, lock: lock(LockKind::Shared, false), wait: true },
-            Opcode::CREATE => FuseRequest::Create {
-                name: b"name".to_vec(),
-                mode: 0o100_644,
-                umask: 0o22,
-                flags: 0o301,
-                kill_suidgid: true,
-            },
+            Opcode::CREATE => {
+                FuseRequest::Create { name: b"name".to_vec(), mode: 0o100_644, umask: 0o22, flags: 0o301 }
+            }
             Opcode::INTERRUPT => FuseRequest::Interrupt { of: 0x20 },
             Opcode::NOTIFY_REPLY => FuseRequest::NotifyReply { offset_bytes: 4096, data: b"ab".to_vec() },
             Opcode::BATCH_FORGET => FuseRequest::Forget(vec![(FuseNodeId(7), 1), (FuseNodeId(8), 2)]),
             Opcode::LSEEK => FuseRequest::Lseek { handle: 5, offset_bytes: -1, whence: 4 },
-            Opcode::IOCTL => FuseRequest::Ioctl {
-                handle: 5,
-                flags: 16,
-                command: 0x6601,
-                argument: 0x1234,
-                data: b"abc".to_vec(),
-                out_size_bytes: 8,
-            },
+            Opcode::IOCTL => {
+                FuseRequest::Ioctl { handle: 5, command: 0x6601, data: b"abc".to_vec(), out_size_bytes: 8 }
+            }
             Opcode::STATX => FuseRequest::Statx,
             // The others differ only in their numbers.
             _ => continue,

@@ -17,7 +17,7 @@ use std::io;
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::mpsc::{self, Receiver};
+use std::sync::mpsc;
 
 use block::{aio, plug};
 
@@ -47,17 +47,14 @@ mod stoppable;
 mod writes;
 
 pub use abi::opcode::Opcode;
-pub use channel::ReplySink;
-pub use channel::{Buffer, FuseChannel, Received};
+pub use channel::{Buffer, FuseChannel, Received, ReplySink};
 pub use decode::Negotiated;
 use intercept::Interceptor;
-pub(crate) use notify::Retrievals;
 pub use notify::{Notifier, Pages};
 use read_token::ReadToken;
 use readers::Readers;
 use reply::FuseReply;
-pub use request::WriteRequest;
-pub use request::{FuseRequest, RequestHeader, Setattr};
+pub use request::{FuseRequest, RequestHeader, Setattr, WriteRequest};
 pub use serve::SessionFlow;
 use serve::Shared;
 use sources::WorkSelector;
@@ -84,15 +81,6 @@ struct ReaderPool {
     token: ReadToken<WorkSelector>,
     /// The number of threads that a backlog does not wake.
     spare: usize,
-}
-
-/// The reason why a reading thread has ended.
-#[derive(Debug)]
-enum ReaderExit {
-    /// The filesystem has been unmounted, or the connection belongs to the next process.
-    Unmounted,
-    /// An unmount is in progress, and the kernel waits for this reply to DESTROY.
-    Destroy(Box<FuseReply>),
 }
 
 /// The reply to DESTROY, if the kernel has sent that. Dropping this sends the reply, which completes the unmount.
@@ -150,14 +138,7 @@ impl<S: Service> NativeSession<S> {
 
     /// A sender of notifications on this connection.
     pub(crate) fn notifier(&self) -> Option<Notifier> {
-        let first = self.shared.channels.first()?;
-        let notifier = Notifier::new(Arc::clone(first), Arc::clone(&self.shared.retrievals));
-        let notifier = notifier.with_aliases(self.shared.interceptor.as_ref());
-        Some(notifier.with_order(
-            self.shared.negotiated.protocol,
-            self.shared.readers.clone(),
-            self.shared.late.clone(),
-        ))
+        Notifier::of_session(&self.shared)
     }
 
     /// Serves requests until the filesystem is unmounted, or DESTROY arrives.
@@ -189,7 +170,8 @@ impl<S: Service> NativeSession<S> {
             })?;
         }
         drop(ended);
-        let result = first_end(&ends);
+        // DESTROY or an error in one thread ends the session; an unmount ends every thread.
+        let result = ends.iter().find_map(Result::transpose).transpose().map(PendingDestroy);
         shared.retrievals.end();
         result
     }
@@ -217,25 +199,16 @@ impl<S: Service> Shared<S> {
     }
 }
 
-/// Waits for the end of the session. DESTROY or an error in one thread ends it; an unmount ends every thread.
-fn first_end(ends: &Receiver<io::Result<ReaderExit>>) -> io::Result<PendingDestroy> {
-    for end in ends {
-        match end? {
-            ReaderExit::Unmounted => {}
-            ReaderExit::Destroy(reply) => return Ok(PendingDestroy(Some(reply))),
-        }
-    }
-    Ok(PendingDestroy(None))
-}
-
+/// Returns the reply to DESTROY, for which an unmount waits. `None`: the filesystem has been unmounted, or the
+/// connection belongs to the next process.
 fn read_requests<S: Service>(
     shared: &Shared<S>,
     pool: &ReaderPool,
     number: usize,
     is_stopping: &AtomicBool,
-) -> io::Result<ReaderExit> {
+) -> io::Result<Option<Box<FuseReply>>> {
     let Some(channel) = shared.channels.get(number).or(shared.channels.first()) else {
-        return Ok(ReaderExit::Unmounted);
+        return Ok(None);
     };
     let mut buffer = Buffer::new(shared.data_max_bytes);
     let interceptor = shared.interceptor.as_deref();
@@ -291,8 +264,8 @@ fn read_requests<S: Service>(
         let next = if has_backlog { plug::hold(serve) } else { serve() };
         match next.map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))? {
             SessionFlow::Continue => {}
-            SessionFlow::Destroy(reply) => return Ok(ReaderExit::Destroy(reply)),
+            SessionFlow::Destroy(reply) => return Ok(Some(reply)),
         }
     }
-    Ok(ReaderExit::Unmounted)
+    Ok(None)
 }

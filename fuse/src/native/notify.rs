@@ -18,14 +18,13 @@ use support::features;
 use zerocopy::IntoBytes;
 
 use super::super::{FuseNodeId, FuseProtocol};
-use super::abi::flags::{inval_entry, notify};
-use super::abi::replies::{
-    NotifyDeleteOut, NotifyInvalEntryOut, NotifyInvalInodeOut, NotifyPruneOut, NotifyRetrieveOut, NotifyStoreOut,
-};
+use super::abi::flags::notify;
+use super::abi::replies::{NotifyInvalEntryOut, NotifyInvalInodeOut, NotifyPruneOut, NotifyRetrieveOut};
 use super::channel::FuseChannel;
 use super::intercept::Interceptor;
 use super::late_writes::LateWrites;
 use super::readers::Readers;
+use super::serve::Shared;
 use crate::proxy::{self, CallKind};
 
 /// The request ID in the header of a notification.
@@ -49,7 +48,7 @@ pub struct Pages {
 
 /// The RETRIEVE notifications that await the kernel's NOTIFY_REPLY.
 #[derive(Debug, Default)]
-pub struct Retrievals {
+pub(super) struct Retrievals {
     last: AtomicU64,
     /// The number of notifications of any kind that are being sent.
     sending: AtomicU64,
@@ -80,18 +79,28 @@ pub struct Notifier {
     readers: Option<Arc<Readers>>,
     late: Option<Arc<LateWrites>>,
     protocol: FuseProtocol,
+    /// Translates the service's node IDs into the kernel's.
     aliases: Option<Weak<dyn Interceptor>>,
 }
 
 #[allow(clippy::missing_errors_doc)] // All return the kernel's error. Their comments explain the meaningful ones.
 impl Notifier {
-    pub fn new(channel: Arc<FuseChannel>, retrievals: Arc<Retrievals>) -> Self {
+    pub fn new(channel: Arc<FuseChannel>) -> Self {
+        let retrievals = Arc::default();
         Self { channel, retrievals, readers: None, late: None, protocol: FuseProtocol::default(), aliases: None }
     }
 
-    /// Makes the notifier translate the service's node IDs into the kernel's.
-    pub(super) fn with_aliases(self, interceptor: Option<&Arc<dyn Interceptor>>) -> Self {
-        Self { aliases: interceptor.map(Arc::downgrade), ..self }
+    /// A notifier that can also wait for the session's queued requests, and for the late writes of a kernel that has
+    /// those.
+    pub(super) fn of_session<S>(session: &Shared<S>) -> Option<Self> {
+        Some(Self {
+            channel: Arc::clone(session.channels.first()?),
+            retrievals: Arc::clone(&session.retrievals),
+            readers: session.readers.clone(),
+            late: session.late.clone(),
+            protocol: session.negotiated.protocol,
+            aliases: session.interceptor.as_ref().map(Arc::downgrade),
+        })
     }
 
     /// The kernel's ID of `node`. ENOENT if it knows another file by that number.
@@ -105,16 +114,6 @@ impl Notifier {
         self.retrievals.sending.load(Ordering::SeqCst) > 0
     }
 
-    /// Lets the notifier wait for queued requests, and for the `late` writes of a kernel that has those.
-    pub(super) fn with_order(
-        self,
-        protocol: FuseProtocol,
-        readers: Option<Arc<Readers>>,
-        late: Option<Arc<LateWrites>>,
-    ) -> Self {
-        Self { readers, late, protocol, ..self }
-    }
-
     /// The features that the native transport has negotiated.
     pub const fn protocol(&self) -> FuseProtocol {
         self.protocol
@@ -122,7 +121,7 @@ impl Notifier {
 
     /// A notifier for a connection that another process serves.
     pub fn from_fd(fuse: OwnedFd) -> Self {
-        Self::new(Arc::new(FuseChannel::new(fuse)), Arc::default())
+        Self::new(Arc::new(FuseChannel::new(fuse)))
     }
 
     /// Whether the connection has been unmounted or aborted. No request is pending then.
@@ -236,32 +235,10 @@ impl Notifier {
     ///
     /// ENOENT: the kernel has not cached the directory or the dentry.
     pub fn invalidate_entry(&self, parent: FuseNodeId, name: &[u8]) -> io::Result<()> {
-        self.entry(parent, name, 0)
-    }
-
-    /// Makes the kernel revalidate a dentry at its next use. Open files and mounts below it are not affected.
-    pub fn expire_entry(&self, parent: FuseNodeId, name: &[u8]) -> io::Result<()> {
-        self.entry(parent, name, inval_entry::EXPIRE_ONLY)
-    }
-
-    fn entry(&self, parent: FuseNodeId, name: &[u8], flags: u32) -> io::Result<()> {
-        let message = NotifyInvalEntryOut { parent: self.id_of(parent)?, namelen: len(name)?, flags };
-        self.send_locking(notify::INVAL_ENTRY, &[&joined(message.as_bytes(), name)])
-    }
-
-    /// Reports that an entry has been removed, which also notifies the watchers of the directory. ENOENT: the kernel
-    /// has not cached the dentry. EBUSY: it is a mount point. ENOTEMPTY: the kernel has dentries below it.
-    pub fn delete(&self, parent: FuseNodeId, child: FuseNodeId, name: &[u8]) -> io::Result<()> {
-        let message =
-            NotifyDeleteOut { parent: self.id_of(parent)?, child: self.id_of(child)?, namelen: len(name)?, padding: 0 };
-        self.send_locking(notify::DELETE, &[&joined(message.as_bytes(), name)])
-    }
-
-    /// Stores data in the page cache. Data beyond EOF becomes visible once the file is that long, because the kernel
-    /// asks for the size.
-    pub fn store(&self, node: FuseNodeId, offset_bytes: u64, data: &[u8]) -> io::Result<()> {
-        let message = NotifyStoreOut { nodeid: self.id_of(node)?, offset: offset_bytes, size: len(data)?, padding: 0 };
-        self.send_locking(notify::STORE, &[message.as_bytes(), data])
+        let parent = self.id_of(parent)?;
+        let namelen = u32::try_from(name.len()).map_err(|_| io::ErrorKind::InvalidInput)?;
+        let message = NotifyInvalEntryOut { parent, namelen, flags: 0 };
+        self.send_locking(notify::INVAL_ENTRY, &[&[message.as_bytes(), name, b"\0"].concat()])
     }
 
     /// Requests data from the page cache. The receiver gets it later, or is closed when the session ends. Only the
@@ -278,12 +255,6 @@ impl Notifier {
             self.retrievals.waiting.lock().remove(&unique);
         }
         sent.map(|()| receiver)
-    }
-
-    /// Makes the kernel resend every request that has no reply. This is for a server that takes over a connection; one
-    /// that still has the requests would serve them twice.
-    pub fn resend(&self) -> io::Result<()> {
-        self.send(notify::RESEND, &[])
     }
 
     /// Makes the kernel revalidate every dentry of the mount at its next use. Does not block.
@@ -311,19 +282,6 @@ fn require(minor: u32) -> io::Result<()> {
     if features::is_withheld(minor) { Err(rustix::io::Errno::INVAL.into()) } else { Ok(()) }
 }
 
-fn len(bytes: &[u8]) -> io::Result<u32> {
-    u32::try_from(bytes.len()).map_err(|_| io::ErrorKind::InvalidInput.into())
-}
-
-/// `message`, followed by the NUL-terminated `name`.
-fn joined(message: &[u8], name: &[u8]) -> Vec<u8> {
-    let mut bytes = Vec::with_capacity(message.len() + name.len() + 1);
-    bytes.extend_from_slice(message);
-    bytes.extend_from_slice(name);
-    bytes.push(0);
-    bytes
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -332,7 +290,7 @@ mod tests {
     fn notifier() -> (Notifier, io::PipeReader) {
         let (reader, writer) = io::pipe().unwrap();
         let channel = Arc::new(FuseChannel::new(writer.into()));
-        (Notifier::new(channel, Arc::default()), reader)
+        (Notifier::new(channel), reader)
     }
 
     /// Reads one notification: its kind, and the bytes after the header.
@@ -368,14 +326,6 @@ mod tests {
         assert_eq!(next(&mut reader), (2, bytes(&[7, u64::MAX, 0], b"")));
         notifier.invalidate_entry(parent, b"name").unwrap();
         assert_eq!(next(&mut reader), (3, bytes(&[1, halves(4, 0)], b"name\0")));
-        notifier.expire_entry(parent, b"name").unwrap();
-        assert_eq!(next(&mut reader), (3, bytes(&[1, halves(4, 1)], b"name\0")));
-        notifier.delete(parent, node, b"x").unwrap();
-        assert_eq!(next(&mut reader), (6, bytes(&[1, 7, 1], b"x\0")));
-        notifier.store(node, 5, b"data").unwrap();
-        assert_eq!(next(&mut reader), (4, bytes(&[7, 5, 4], b"data")));
-        notifier.resend().unwrap();
-        assert_eq!(next(&mut reader), (7, Vec::new()));
         notifier.expire_all_entries().unwrap();
         assert_eq!(next(&mut reader), (8, Vec::new()));
         notifier.prune(&[node, FuseNodeId(9)]).unwrap();

@@ -1,5 +1,4 @@
 //! Defines the decoded form of each FUSE request.
-#![allow(dead_code)] // Requests are decoded in full, including fields that no handler uses.
 
 use fs_core::types::attr::{Caller, SetAttr};
 
@@ -92,7 +91,6 @@ pub enum FuseRequest {
     },
     Open {
         flags: u32,
-        kill_suidgid: bool,
     },
     Read {
         handle: u64,
@@ -107,9 +105,6 @@ pub enum FuseRequest {
     /// RELEASE and RELEASEDIR.
     Release {
         handle: u64,
-        flags: u32,
-        flush: bool,
-        flock_unlock: Option<u64>,
     },
     /// FSYNC and FSYNCDIR.
     Fsync {
@@ -158,7 +153,6 @@ pub enum FuseRequest {
         mode: u32,
         umask: u32,
         flags: u32,
-        kill_suidgid: bool,
     },
     Interrupt {
         of: u64,
@@ -170,9 +164,7 @@ pub enum FuseRequest {
     Destroy,
     Ioctl {
         handle: u64,
-        flags: u32,
         command: u32,
-        argument: u64,
         data: Vec<u8>,
         out_size_bytes: u32,
     },
@@ -219,7 +211,6 @@ pub struct WriteRequest {
     pub len_bytes: u32,
     /// Bits of `abi::flags::write`.
     pub write_flags: u32,
-    pub owner: Option<u64>,
     /// The flags of the open file description.
     pub flags: u32,
 }

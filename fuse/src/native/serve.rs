@@ -371,7 +371,7 @@ async fn call_service<S: Service>(
         FuseRequest::Link { source, name } => {
             reply.result(service.link(requester, source, node, &name, caller).await, send_entry)
         }
-        FuseRequest::Create { name, mode, umask, flags, .. } => {
+        FuseRequest::Create { name, mode, umask, flags } => {
             let exclusive = linux::is_exclusive(flags);
             let flags = linux::open_flags(flags);
             let created = service.create(requester, node, &name, mode, exclusive, flags, header.creator(umask)).await;
@@ -425,7 +425,7 @@ async fn call_service<S: Service>(
             }
         }
         FuseRequest::Statfs => reply.result(service.statfs(node).await, |reply, statfs| reply.statfs(&statfs)),
-        FuseRequest::Release { handle, .. } => {
+        FuseRequest::Release { handle } => {
             service.released(node, handle).await;
             reply.ok();
         }

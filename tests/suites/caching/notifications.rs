@@ -54,7 +54,7 @@ impl TestMount {
         let filesystem = Arc::new(OneFileFs::default());
         *filesystem.content.lock() = Some(b"old content".to_vec());
         let options = TransportOptions { transport, ..TransportOptions::default() };
-        let session = Session::open(fuse, Arc::clone(&filesystem), runtime.handle().clone(), options).unwrap();
+        let session = Session::open(fuse, Arc::clone(&filesystem), runtime.handle().clone(), options, None).unwrap();
         let notifier = session.notifier().unwrap();
         let session = Some(std::thread::spawn(move || drop(session.run().unwrap())));
         Self {
@@ -147,6 +147,34 @@ fn invalidated_pages_are_read_again() {
     });
 }
 
+/// The kinds of notifications that only these tests send.
+const INVAL_ENTRY: i32 = 3;
+const STORE: i32 = 4;
+const DELETE: i32 = 6;
+const RESEND: i32 = 7;
+
+/// Sends a notification that consists of fields of 64 bits, fields of 32 bits, and `rest`.
+fn send(notifier: &Notifier, kind: i32, wide: &[u64], narrow: &[u32], rest: &[u8]) -> std::io::Result<()> {
+    let mut message = kind.to_ne_bytes().to_vec();
+    message.extend(wide.iter().flat_map(|field| field.to_ne_bytes()));
+    message.extend(narrow.iter().flat_map(|field| field.to_ne_bytes()));
+    message.extend(rest);
+    Notifier::execute(notifier.descriptor()?, &message)
+}
+
+fn expire_entry(notifier: &Notifier, name: &[u8]) -> std::io::Result<()> {
+    const EXPIRE_ONLY: u32 = 1;
+    send(notifier, INVAL_ENTRY, &[FuseNodeId::ROOT.0], &[name.len() as u32, EXPIRE_ONLY], &[name, b"\0"].concat())
+}
+
+fn delete(notifier: &Notifier, name: &[u8]) -> std::io::Result<()> {
+    send(notifier, DELETE, &[FuseNodeId::ROOT.0, FILE.0], &[name.len() as u32, 0], &[name, b"\0"].concat())
+}
+
+fn store(notifier: &Notifier, node: FuseNodeId, offset_bytes: u64, data: &[u8]) -> std::io::Result<()> {
+    send(notifier, STORE, &[node.0, offset_bytes], &[data.len() as u32, 0], data)
+}
+
 #[test]
 fn invalidated_dentries_are_looked_up_again() {
     over_both(|mounted| {
@@ -159,7 +187,7 @@ fn invalidated_dentries_are_looked_up_again() {
         };
         again(&|| notifier.invalidate_entry(FuseNodeId::ROOT, NAME).unwrap());
         if need::linux() >= (6, 2) {
-            again(&|| notifier.expire_entry(FuseNodeId::ROOT, NAME).unwrap());
+            again(&|| expire_entry(notifier, NAME).unwrap());
         }
         if need::linux() >= (6, 16) {
             again(&|| notifier.expire_all_entries().unwrap());
@@ -175,9 +203,9 @@ fn delete_removes_a_cached_dentry() {
         mounted.stat();
         *mounted.filesystem.content.lock() = None;
         mounted.stat();
-        mounted.notifier.delete(FuseNodeId::ROOT, FILE, NAME).unwrap();
+        delete(&mounted.notifier, NAME).unwrap();
         assert!(!mounted.file().exists());
-        assert_eq!(errno(mounted.notifier.delete(FuseNodeId::ROOT, FILE, b"other")), Errno::NOENT);
+        assert_eq!(errno(delete(&mounted.notifier, b"other")), Errno::NOENT);
     });
 }
 
@@ -185,12 +213,12 @@ fn delete_removes_a_cached_dentry() {
 fn store_fills_the_page_cache() {
     over_both(|mounted| {
         mounted.stat();
-        mounted.notifier.store(FILE, 0, b"pushed over").unwrap();
+        store(&mounted.notifier, FILE, 0, b"pushed over").unwrap();
         mounted.assert_requests(&mounted.filesystem.reads, 0, || assert_eq!(mounted.text(), "pushed over"));
         // The kernel still asks the daemon for the file's size, so the stored data beyond it stays invisible.
-        mounted.notifier.store(FILE, 7, b"past the end").unwrap();
+        store(&mounted.notifier, FILE, 7, b"past the end").unwrap();
         assert_eq!(mounted.text(), "pushed past");
-        assert_eq!(errno(mounted.notifier.store(FuseNodeId(99), 0, b"x")), Errno::NOENT);
+        assert_eq!(errno(store(&mounted.notifier, FuseNodeId(99), 0, b"x")), Errno::NOENT);
     });
 }
 
@@ -252,7 +280,7 @@ fn resend_repeats_pending_requests() {
     }
     let mounted = TestMount::new(Transport::Native);
     let mut child = mounted.waiting_process();
-    mounted.notifier.resend().unwrap();
+    send(&mounted.notifier, RESEND, &[], &[], &[]).unwrap();
     until("it has come twice", WAIT_MAX, || mounted.filesystem.locks.load(Ordering::SeqCst) == 2);
     mounted.filesystem.unlock.notify_waiters();
     assert!(child.wait().unwrap().success());

@@ -4,13 +4,13 @@
 use std::collections::hash_map::Entry;
 use std::sync::Arc;
 
+use fs_core::journal::Unsynced;
 use fs_core::types::fast::HashMap;
 use fuse::FuseNodeId;
 
 use super::authors;
 use super::subject::{ENTRY, LOST_CHANGES, LOST_LOCKS, LossSubject, PENDING, REMOVED, UNREPORTED, hash};
 use crate::programs::{Author, ProgramId};
-use crate::takeover::UnsyncedState;
 use crate::takeover::ledger::{Ledger, LedgerRecord, LedgerTable};
 
 /// The ledger's records for one inode.
@@ -23,7 +23,7 @@ struct InodeRecords {
     /// The changed entries of a directory by the hash of their name, each with its transaction.
     entries: HashMap<u64, (LossSubject, u64)>,
     /// The programs that have changed the inode, each with the journal's state at its last change.
-    authors: HashMap<ProgramId, (LedgerRecord, UnsyncedState)>,
+    authors: HashMap<ProgramId, (LedgerRecord, Unsynced)>,
 }
 
 #[derive(Debug)]
@@ -56,7 +56,7 @@ impl Changes {
     /// Removes the pending changes of the previous daemon.
     pub(super) fn settle(&mut self, is_open: impl Fn(FuseNodeId) -> bool) {
         for id in self.of.keys().copied().collect::<Vec<_>>() {
-            self.review(id, UnsyncedState::default(), is_open(id));
+            self.review(id, Unsynced::default(), is_open(id));
         }
     }
 
@@ -69,7 +69,7 @@ impl Changes {
         self.of.entry(id).or_default().file.get_or_insert_with(|| LossSubject::new(&self.ledger, id, 0, 0, &path()));
     }
 
-    pub(super) fn add_author(&mut self, id: FuseNodeId, author: &Author, state: UnsyncedState) {
+    pub(super) fn add_author(&mut self, id: FuseNodeId, author: &Author, state: Unsynced) {
         let recorded = self.of.entry(id).or_default();
         for program_id in author.program.iter().copied() {
             let new = || (authors::record(&self.ledger, program_id, author.is_service, authors::AUTHOR, id.0), state);
@@ -127,7 +127,7 @@ impl Changes {
     }
 
     /// Removes the changes of an inode that have reached the disk, according to `state`.
-    pub(super) fn review(&mut self, id: FuseNodeId, state: UnsyncedState, is_open: bool) {
+    pub(super) fn review(&mut self, id: FuseNodeId, state: Unsynced, is_open: bool) {
         let Some(recorded) = self.of.get_mut(&id) else { return };
         // A demotion can write a change in place without a commit.
         let is_durable = |transaction| state.transaction == 0 || state.durable >= transaction;
@@ -143,7 +143,7 @@ impl Changes {
         }
         // A busy file is never clean, but a sync writes the changes that precede it.
         let is_written =
-            |at: &UnsyncedState| !state.has_data && is_durable(at.transaction) || state.syncs_done > at.syncs_begun;
+            |at: &Unsynced| !state.has_data && is_durable(at.transaction) || state.syncs_done > at.syncs_begun;
         let done = recorded.authors.extract_if(|_, (_, at)| is_written(at));
         self.ledger.free_all(LedgerTable::Processes, done.map(|(_, (record, _))| record));
         if !is_open {

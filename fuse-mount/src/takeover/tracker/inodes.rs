@@ -8,6 +8,7 @@ use std::collections::{BTreeSet, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use fs_core::journal::Unsynced;
 use fs_core::types::fast::{HashMap, make_room, shrink};
 use fuse::native::Opcode;
 use fuse::{AdvisoryLock, Errno, FuseNodeId, LockKind};
@@ -19,7 +20,7 @@ use super::losses::Losses;
 use super::subject::{LossSubject, PENDING};
 use crate::programs::Author;
 use crate::takeover::ledger::{HeaderField, Ledger, LedgerRecord, LedgerTable, RequestSlot, state};
-use crate::takeover::{DIRECTORY_LOCK, GrantedLock, InheritedInode, UnsyncedState, previous_release};
+use crate::takeover::{DIRECTORY_LOCK, GrantedLock, InheritedInode, previous_release};
 
 mod directory_locks;
 mod inheritance;
@@ -389,7 +390,7 @@ impl Inodes {
             self.ledger.free(LedgerTable::Inodes, inode.record);
             shrink(&mut self.inodes);
             self.unsynced.remove(&id);
-            self.changes.review(id, UnsyncedState::default(), false);
+            self.changes.review(id, Unsynced::default(), false);
             self.remove_alias(id);
         }
     }
@@ -508,7 +509,7 @@ impl Inodes {
 
     /// Gets the state of an unsynced inode from `query`, and removes the records of the changes that have reached the
     /// disk.
-    pub(super) fn review(&mut self, id: FuseNodeId, query: impl FnOnce(FuseNodeId) -> UnsyncedState) {
+    pub(super) fn review(&mut self, id: FuseNodeId, query: impl FnOnce(FuseNodeId) -> Unsynced) {
         let Some(inode) = self.inodes.get(&id).filter(|inode| inode.has(UNSYNCED)) else { return };
         let state = query(untagged(id));
         self.changes.review(id, state, !inode.handles.is_empty());

@@ -2,8 +2,8 @@ use super::*;
 use crate::takeover::SyncCheck;
 
 const FILE: FuseNodeId = FuseNodeId(100);
-const SYNCED: UnsyncedState =
-    UnsyncedState { transaction: 0, content: 0, has_data: false, durable: 9, syncs_begun: 0, syncs_done: 0 };
+const SYNCED: Unsynced =
+    Unsynced { transaction: 0, content: 0, has_data: false, durable: 9, syncs_begun: 0, syncs_done: 0 };
 const LOCK: AdvisoryLock =
     AdvisoryLock { owner: 5, start: 10, end: 19, kind: LockKind::Exclusive, pid: 1, flock: false };
 const CHECK: SyncCheck = SyncCheck::File { node: FILE.0, generation: 1, includes_path: true, is_new: false };
@@ -74,7 +74,7 @@ fn synced_changes_revoke_nothing() {
 fn lost_changes_revoke_writers_for_good_and_fail_every_fsync_of_readers() {
     let mut inodes = with_open_file();
     change(&mut inodes);
-    inodes.review(FILE, |_| UnsyncedState { transaction: 10, ..SYNCED });
+    inodes.review(FILE, |_| Unsynced { transaction: 10, ..SYNCED });
     let mut next = crash(&crash(&inodes));
     assert!(next.is_revoked(WRITER) && !next.is_revoked(READER) && next.is_lost(FILE));
     assert!(next.fails_check(CHECK) && next.fails_check(CHECK));
@@ -90,7 +90,7 @@ fn unacknowledged_change_is_no_loss_unless_the_disk_cache_may_be_lost() {
         let mut inodes = with_open_file();
         change(&mut inodes);
         inodes.begin_change(FILE);
-        inodes.review(FILE, |_| UnsyncedState { transaction: 11, durable: 10, ..SYNCED });
+        inodes.review(FILE, |_| Unsynced { transaction: 11, durable: 10, ..SYNCED });
         inodes.ledger.set(HeaderField::DiskCacheMayBeLost, may_have_lost_disk_cache.into());
         assert_eq!(crash(&inodes).is_lost(FILE), may_have_lost_disk_cache);
     }
@@ -103,7 +103,7 @@ fn only_uncommitted_entries_of_a_directory_are_lost() {
     inodes.begin_change(dir);
     inodes.changes.acknowledge_entry(dir, b"early", 10, || b"/".to_vec());
     inodes.changes.acknowledge_entry(dir, b"late", 11, || long.clone().into_bytes());
-    inodes.review(dir, |_| UnsyncedState { transaction: 11, durable: 10, ..SYNCED });
+    inodes.review(dir, |_| Unsynced { transaction: 11, durable: 10, ..SYNCED });
     let mut next = crash(&inodes);
     assert!(next.losses.has_entry(dir, b"late") && !next.losses.has_entry(dir, b"early") && !next.is_lost(dir));
     assert_eq!(lost_paths(&mut next), [format!("...{}/late", &long[..216])]);
@@ -204,7 +204,7 @@ fn an_uncommitted_creation_is_stale_even_if_the_generation_recurs() {
     for (durable, is_stale) in [(4, true), (5, false)] {
         let mut inodes = with_open_file();
         inodes.created(FILE, 5, false);
-        inodes.review(FILE, |_| UnsyncedState { transaction: 6, content: 6, has_data: true, durable, ..SYNCED });
+        inodes.review(FILE, |_| Unsynced { transaction: 6, content: 6, has_data: true, durable, ..SYNCED });
         assert_eq!(crash(&inodes).bind(FILE, 1, None) != FILE, is_stale);
     }
 }

@@ -1,4 +1,4 @@
-//! The flag bits of the FUSE protocol, with one module for each field.
+//! The flag bits of the FUSE protocol that the transport uses, with one module for each field.
 
 /// The capabilities that INIT negotiates. Bits 32 and above are in the field `flags2`, which [`init::EXT`] announces.
 pub mod init {
@@ -11,16 +11,11 @@ pub mod init {
     capabilities! {
         ASYNC_READ = 0,
         POSIX_LOCKS = 1,
-        FILE_OPS = 2,
         ATOMIC_O_TRUNC = 3,
         EXPORT_SUPPORT = 4,
         BIG_WRITES = 5,
         DONT_MASK = 6,
-        SPLICE_WRITE = 7,
-        SPLICE_MOVE = 8,
-        SPLICE_READ = 9,
         FLOCK_LOCKS = 10,
-        HAS_IOCTL_DIR = 11,
         AUTO_INVAL_DATA = 12,
         DO_READDIRPLUS = 13,
         READDIRPLUS_AUTO = 14,
@@ -33,24 +28,14 @@ pub mod init {
         ABORT_ERROR = 21,
         MAX_PAGES = 22,
         CACHE_SYMLINKS = 23,
-        NO_OPENDIR_SUPPORT = 24,
         EXPLICIT_INVAL_DATA = 25,
-        MAP_ALIGNMENT = 26,
-        SUBMOUNTS = 27,
         HANDLE_KILLPRIV_V2 = 28,
         SETXATTR_EXT = 29,
         EXT = 30,
-        RESERVED = 31,
         SECURITY_CTX = 32,
-        HAS_INODE_DAX = 33,
         CREATE_SUPP_GROUP = 34,
-        HAS_EXPIRE_ONLY = 35,
         DIRECT_IO_ALLOW_MMAP = 36,
-        PASSTHROUGH = 37,
-        NO_EXPORT_SUPPORT = 38,
-        HAS_RESEND = 39,
         ALLOW_IDMAP = 40,
-        OVER_IO_URING = 41,
         REQUEST_TIMEOUT = 42,
         HAS_SYNCFS = 44,
     }
@@ -73,7 +58,6 @@ pub mod setattr {
     pub(crate) const ATIME_NOW: u32 = 1 << 7;
     pub(crate) const MTIME_NOW: u32 = 1 << 8;
     pub(crate) const LOCKOWNER: u32 = 1 << 9;
-    pub(crate) const CTIME: u32 = 1 << 10;
     pub(crate) const KILL_SUIDGID: u32 = 1 << 11;
 }
 
@@ -83,21 +67,13 @@ pub mod getattr {
     pub(crate) const FH: u32 = 1 << 0;
 }
 
-/// `open_flags` of the requests OPEN and CREATE.
-pub mod open_request {
-    pub(crate) const KILL_SUIDGID: u32 = 1 << 0;
-}
-
 /// `open_flags` of the replies to OPEN and CREATE.
 pub mod open {
     pub(crate) const DIRECT_IO: u32 = 1 << 0;
     pub(crate) const KEEP_CACHE: u32 = 1 << 1;
-    pub(crate) const NONSEEKABLE: u32 = 1 << 2;
     pub(crate) const CACHE_DIR: u32 = 1 << 3;
-    pub(crate) const STREAM: u32 = 1 << 4;
     pub(crate) const NOFLUSH: u32 = 1 << 5;
     pub(crate) const PARALLEL_DIRECT_WRITES: u32 = 1 << 6;
-    pub(crate) const PASSTHROUGH: u32 = 1 << 7;
 }
 
 /// `read_flags` of READ.
@@ -111,12 +87,6 @@ pub mod write {
     pub const CACHE: u32 = 1 << 0;
     pub const LOCKOWNER: u32 = 1 << 1;
     pub(crate) const KILL_SUIDGID: u32 = 1 << 2;
-}
-
-/// `release_flags` of RELEASE.
-pub mod release {
-    pub(crate) const FLUSH: u32 = 1 << 0;
-    pub(crate) const FLOCK_UNLOCK: u32 = 1 << 1;
 }
 
 /// `fsync_flags` of FSYNC and FSYNCDIR.
@@ -135,50 +105,11 @@ pub mod setxattr {
     pub(crate) const ACL_KILL_SGID: u32 = 1 << 0;
 }
 
-/// `flags` of IOCTL.
-pub mod ioctl {
-    pub(crate) const COMPAT: u32 = 1 << 0;
-    pub(crate) const UNRESTRICTED: u32 = 1 << 1;
-    pub(crate) const RETRY: u32 = 1 << 2;
-    pub(crate) const IS_32BIT: u32 = 1 << 3;
-    pub(crate) const DIR: u32 = 1 << 4;
-    pub(crate) const COMPAT_X32: u32 = 1 << 5;
-    /// The maximum number of buffers of one ioctl, input and output together.
-    pub(crate) const BUFFERS_MAX: u32 = 256;
-}
-
-/// `flags` of POLL.
-pub mod poll {
-    pub(crate) const SCHEDULE_NOTIFY: u32 = 1 << 0;
-}
-
-/// `flags` of attributes.
-pub mod attr {
-    pub(crate) const SUBMOUNT: u32 = 1 << 0;
-    pub(crate) const DAX: u32 = 1 << 1;
-}
-
-/// `flags` of SETUPMAPPING.
-pub mod mapping {
-    pub(crate) const WRITE: u64 = 1 << 0;
-    pub(crate) const READ: u64 = 1 << 1;
-}
-
-/// `flags` of the notification `INVAL_ENTRY`.
-pub mod inval_entry {
-    /// The kernel revalidates the dentry at its next use instead of dropping it.
-    pub(crate) const EXPIRE_ONLY: u32 = 1 << 0;
-}
-
 /// Kinds of notifications.
 pub mod notify {
-    pub(crate) const POLL: i32 = 1;
     pub(crate) const INVAL_INODE: i32 = 2;
     pub(crate) const INVAL_ENTRY: i32 = 3;
-    pub(crate) const STORE: i32 = 4;
     pub(crate) const RETRIEVE: i32 = 5;
-    pub(crate) const DELETE: i32 = 6;
-    pub(crate) const RESEND: i32 = 7;
     pub(crate) const INC_EPOCH: i32 = 8;
     pub(crate) const PRUNE: i32 = 9;
 }

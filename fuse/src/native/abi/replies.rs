@@ -3,23 +3,10 @@
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
 use super::requests::FileLock;
-use super::sizes;
+use super::{sizes, structures};
 
-/// Declares structures of integers without implicit padding.
-macro_rules! sent {
-    ($($(#[$about:meta])* $name:ident { $($(#[$field_about:meta])* $field:ident: $kind:ty,)* })*) => {
-        $(
-            $(#[$about])*
-            #[derive(Debug, Clone, Copy, PartialEq, Eq, FromBytes, IntoBytes, Immutable, KnownLayout)]
-            #[repr(C)]
-            pub(crate) struct $name {
-                $( $(#[$field_about])* pub(crate) $field: $kind, )*
-            }
-        )*
-    };
-}
-
-sent! {
+structures! {
+    pub(crate),
     /// The header of every reply and notification.
     OutHeader {
         /// The length of the whole message, in bytes.
@@ -149,20 +136,6 @@ sent! {
         namelen: u32,
         flags: u32,
     }
-    /// The name and a zero byte follow.
-    NotifyDeleteOut {
-        parent: u64,
-        child: u64,
-        namelen: u32,
-        padding: u32,
-    }
-    /// Data follows.
-    NotifyStoreOut {
-        nodeid: u64,
-        offset: u64,
-        size: u32,
-        padding: u32,
-    }
     NotifyRetrieveOut {
         notify_unique: u64,
         nodeid: u64,
@@ -182,6 +155,5 @@ sizes! {
     OutHeader = 16, InitOut = 64, Attr = 88, AttrOut = 104, EntryOut = 128,
     OpenOut = 16, WriteOut = 8, CopyFileRangeOut = 8, StatfsOut = 80, GetxattrOut = 8, LkOut = 24, BmapOut = 8,
     IoctlOut = 16, LseekOut = 8, Dirent = 24, Direntplus = 152,
-    NotifyInvalInodeOut = 24, NotifyInvalEntryOut = 16, NotifyDeleteOut = 24, NotifyStoreOut = 24,
-    NotifyRetrieveOut = 32, NotifyPruneOut = 16,
+    NotifyInvalInodeOut = 24, NotifyInvalEntryOut = 16, NotifyRetrieveOut = 32, NotifyPruneOut = 16,
 }

@@ -2,23 +2,10 @@
 
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
-use super::sizes;
+use super::{sizes, structures};
 
-/// Declares structures of integers without implicit padding.
-macro_rules! arriving {
-    ($($(#[$about:meta])* $name:ident { $($(#[$field_about:meta])* $field:ident: $kind:ty,)* })*) => {
-        $(
-            $(#[$about])*
-            #[derive(Debug, Clone, Copy, PartialEq, Eq, FromBytes, IntoBytes, Immutable, KnownLayout)]
-            #[repr(C)]
-            pub struct $name {
-                $( $(#[$field_about])* pub $field: $kind, )*
-            }
-        )*
-    };
-}
-
-arriving! {
+structures! {
+    pub,
     /// The header of every request.
     InHeader {
         /// The length of the whole request, in bytes.

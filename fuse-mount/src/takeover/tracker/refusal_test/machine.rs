@@ -8,6 +8,7 @@ use std::task::Poll;
 use std::time::Duration;
 
 use cluster::id::Tick;
+use fs_core::journal::Unsynced;
 use fs_core::types::env::Env;
 use fuse::{Errno, FuseNodeId, Requester};
 use futures_util::future::BoxFuture;
@@ -16,7 +17,7 @@ use parking_lot::{Mutex, MutexGuard};
 use test_kit::Rng;
 
 use crate::programs::processes::{DeviceNumber, Mapped, ProcessInfo, ProcessTable};
-use crate::takeover::{InheritedInode, TrackedService, UnsyncedState};
+use crate::takeover::{InheritedInode, TrackedService};
 
 pub(super) const INIT: u32 = 1;
 /// No real process has such an ID.
@@ -232,13 +233,13 @@ impl TrackedService for Machine {
 
     fn discard_pages(&self, _: FuseNodeId, _: Range<u64>) {}
 
-    fn unsynced(&self, node: FuseNodeId) -> UnsyncedState {
+    fn unsynced(&self, node: FuseNodeId) -> Unsynced {
         let state = self.lock();
-        UnsyncedState {
+        Unsynced {
             has_data: state.dirty.contains(&node),
             syncs_begun: state.syncs_begun,
             syncs_done: state.syncs_done,
-            ..UnsyncedState::default()
+            ..Unsynced::default()
         }
     }
 

@@ -77,12 +77,12 @@ impl Mount {
     pub(super) fn open(&mut self, pid: u32, file: FuseNodeId, flags: i32) -> Option<u64> {
         self.handles += 8;
         let handle = Tracker::first_handle(&self.ledger) + self.handles;
-        let request = FuseRequest::Open { flags: flags.cast_unsigned(), kill_suidgid: false };
+        let request = FuseRequest::Open { flags: flags.cast_unsigned() };
         self.send(self.slot(Opcode::OPEN, file, pid, 0), request, |it| _ = it.open(None, handle)).then_some(handle)
     }
 
     pub(super) fn release(&self, file: FuseNodeId, handle: u64) {
-        let request = FuseRequest::Release { handle, flags: 0, flush: false, flock_unlock: None };
+        let request = FuseRequest::Release { handle };
         self.send(self.slot(Opcode::RELEASE, file, 0, 0), request, |_| {});
     }
 
@@ -108,7 +108,7 @@ impl Mount {
     /// Without a process, it is the writeback of a mapping.
     pub(super) fn write(&self, pid: Option<u32>, file: FuseNodeId, handle: u64) -> bool {
         let write_flags = if pid.is_some() { write::LOCKOWNER } else { write::CACHE };
-        let request = WriteRequest { handle, offset_bytes: 0, len_bytes: 1, write_flags, owner: None, flags: 0 };
+        let request = WriteRequest { handle, offset_bytes: 0, len_bytes: 1, write_flags, flags: 0 };
         self.change(self.slot(Opcode::WRITE, file, pid.unwrap_or(0), write_flags), FuseRequest::Write(request))
     }
 
