@@ -92,14 +92,12 @@ impl Announcement<'_> {
 
 impl Grace {
     pub(super) fn new(member: Member, clock: Arc<dyn Clock>) -> Self {
-        let permits = RwLock::default();
-        let is_suspended = watch::Sender::new(false);
         Self {
             locks: SignallingLocks::new(member.clone()),
             member,
             clock,
-            permits,
-            is_suspended,
+            permits: RwLock::default(),
+            is_suspended: watch::Sender::new(false),
             periods: AtomicU64::new(0),
         }
     }

@@ -19,6 +19,7 @@ use node::runtime::platform::Clock;
 use parking_lot::Mutex;
 use tokio::sync::{Mutex as AsyncMutex, OwnedMutexGuard, oneshot};
 
+use super::signalling::resource_of;
 use crate::coherence::kernel::Kernel;
 
 /// The first resource class that is not a GFS2 lock type.
@@ -32,7 +33,7 @@ const REPLY_MAX: Duration = Duration::from_millis(500);
 
 /// The beacon of `node`.
 pub(super) fn beacon(node: dlm::NodeId) -> ResourceName {
-    ResourceName { class: BEACON, number: u64::from(node.slot) << 32 | u64::from(node.generation), generation: 0 }
+    resource_of(BEACON, node)
 }
 
 /// The releases in progress on this node, and its pending queries to peers.

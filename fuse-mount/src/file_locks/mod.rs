@@ -146,10 +146,10 @@ fn refusal_errno(reason: Refusal) -> Errno {
 
 impl FileLocks {
     pub(crate) fn new(member: Member, gate: Arc<Gate>, clock: Arc<dyn Clock>) -> Arc<Self> {
-        let releases = Releases::new(member.clone(), Arc::clone(&clock));
-        let grace = Grace::new(member.clone(), Arc::clone(&clock));
         Arc::new_cyclic(|this| Self {
             this: Weak::clone(this),
+            releases: Releases::new(member.clone(), Arc::clone(&clock)),
+            grace: Grace::new(member.clone(), Arc::clone(&clock)),
             witness: Arc::new(Witness::new(member.clone(), Arc::clone(&gate), Arc::clone(&clock))),
             member,
             gate,
@@ -157,11 +157,9 @@ impl FileLocks {
             last_range_request: Mutex::new(0),
             table: Mutex::default(),
             replies: Mutex::default(),
-            releases,
             beacons: Mutex::default(),
             fs: OnceLock::new(),
             turns: Mutex::new(Some(BTreeSet::new())),
-            grace,
         })
     }
 

@@ -77,7 +77,7 @@ impl Drop for ClusterLockGuard<'_> {
 /// A request for a range. Dropping it cancels it, but does not undo a grant.
 pub(super) struct RangeRequest<'a> {
     locks: &'a FileLocks,
-    request_id: RangeId,
+    range_id: RangeId,
     reply: oneshot::Receiver<RangeAnswer>,
     is_answered: bool,
 }
@@ -92,7 +92,7 @@ impl RangeRequest<'_> {
 
     /// Cancels the request. The reply comes at once, and may be a grant.
     pub(super) fn cancel(&self) {
-        self.locks.member.lock(Input::Range(RangeInput::Cancel { range_id: self.request_id })).ok();
+        self.locks.member.lock(Input::Range(RangeInput::Cancel { range_id: self.range_id })).ok();
     }
 }
 
@@ -112,8 +112,8 @@ impl FileLocks {
                 self.replies.lock().flocks.remove(lock);
                 (lock, Err(*reason))
             }
-            Output::Range { range_id: request_id, answer } => {
-                let waiting = self.replies.lock().ranges.remove(request_id);
+            Output::Range { range_id, answer } => {
+                let waiting = self.replies.lock().ranges.remove(range_id);
                 if let Some(waiting) = waiting {
                     _ = waiting.send(*answer);
                 }
@@ -199,22 +199,14 @@ impl FileLocks {
         let (sender, reply) = oneshot::channel();
         let mut last = self.last_range_request.lock();
         *last += 1;
-        let request_id = RangeId::with_flag(*last, yields);
-        self.replies.lock().ranges.insert(request_id, sender);
-        let input = RangeInput::Lock {
-            range_id: request_id,
-            name,
-            owner: lock.owner,
-            process: lock.pid,
-            range,
-            exclusive,
-            flags,
-        };
+        let range_id = RangeId::with_flag(*last, yields);
+        self.replies.lock().ranges.insert(range_id, sender);
+        let input = RangeInput::Lock { range_id, name, owner: lock.owner, process: lock.pid, range, exclusive, flags };
         if self.member.lock(Input::Range(input)).is_err() {
-            self.replies.lock().ranges.remove(&request_id);
+            self.replies.lock().ranges.remove(&range_id);
             return Err(Errno::NOLCK);
         }
-        Ok(RangeRequest { locks: self, request_id, reply, is_answered: false })
+        Ok(RangeRequest { locks: self, range_id, reply, is_answered: false })
     }
 
     /// Makes a request while no peer is restarting, and repeats it if a restart has cancelled it. `is_signalled` tells

@@ -415,8 +415,7 @@ impl StandbyState {
         }
         // After a failed direct write the kernel truncates the file. The slot stays, so that the next daemon revokes
         // the handle and prevents that. That of a writeback stays as the record of a lost change.
-        let is_direct = slot.io().flags.cast_signed() & libc::O_DIRECT != 0;
-        if slot.opcode() == Opcode::WRITE && (is_direct || slot.is_writeback()) {
+        if slot.is_direct_write() || slot.is_writeback() {
             slot.mark(state::FAILED, true)
         } else {
             self.ledger.finish(slot)

@@ -154,9 +154,7 @@ impl Buffer {
     pub fn of(request: &[u8]) -> Self {
         let (start, rest) = request.split_at(request.len().min(HEAD_BYTES));
         let mut head = [0; HEAD_BYTES];
-        for (to, from) in head.iter_mut().zip(start) {
-            *to = *from;
-        }
+        head[..start.len()].copy_from_slice(start);
         Self { head, head_len: start.len(), rest: rest.to_vec(), rest_bytes: rest.len(), joined: Vec::new() }
     }
 

@@ -140,9 +140,7 @@ pub fn call_observed(
 ) -> Option<io::Result<Vec<u8>>> {
     let proxy = PROXY.lock().clone()?;
     let mut message = vec![kind as u8];
-    for part in request.iter() {
-        message.extend_from_slice(part);
-    }
+    message.extend(request.concat());
     if message.len() > MESSAGE_MAX_BYTES {
         return Some(Err(rustix::io::Errno::MSGSIZE.into()));
     }

@@ -80,14 +80,8 @@ impl LockUses {
         // Only the shared and the exclusive entry for the same file and system call can conflict.
         let shared = lock_use.flags & FLOCK;
         let exclusive = shared | EXCLUSIVE;
-        for flags in [shared, exclusive] {
-            if let Some(used) = self.0.get(&(lock_use.inode.get(), flags))
-                && used.conflicts(lock_use)
-            {
-                return true;
-            }
-        }
-        false
+        let used = [shared, exclusive].map(|flags| self.0.get(&(lock_use.inode.get(), flags)));
+        used.into_iter().flatten().any(|used| used.conflicts(lock_use))
     }
 }
 

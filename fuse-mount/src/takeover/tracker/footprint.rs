@@ -132,7 +132,7 @@ impl RequestSlot {
         self.opcode() == Opcode::WRITE && self.io().write_flags & write::CACHE != 0
     }
 
-    pub(super) fn is_direct_write(self) -> bool {
+    pub(in super::super) fn is_direct_write(self) -> bool {
         self.opcode() == Opcode::WRITE && self.io().flags.cast_signed() & libc::O_DIRECT != 0
     }
 

@@ -111,17 +111,15 @@ struct TrackedInode {
 
 impl TrackedInode {
     fn new(record: LedgerRecord) -> Self {
-        let adoption = None;
-        let handles = Vec::new();
         Self {
             record,
             inherited: 0,
             is_adopted: true,
-            adoption,
+            adoption: None,
             changing: 0,
             created_in: 0,
             created_under: None,
-            handles,
+            handles: Vec::new(),
             revoked: 0,
         }
     }
@@ -332,10 +330,7 @@ impl Inodes {
         let tagged = (0..=u64::MAX >> NUMBER_BITS).map(|tag| FuseNodeId(node.0 | tag << NUMBER_BITS));
         // If all tags are taken, the kernel notices the new generation and fails the old inode.
         let id = wanted.into_iter().chain(tagged).find(|id| !self.inodes.contains_key(id)).unwrap_or(node);
-        let record = self.ledger.allocate(LedgerTable::Inodes);
-        for (w, v) in [(FLAGS, 0), (GENERATION, generation), (LOOKUPS, 1), (ID, id.0)] {
-            record.set(w, v);
-        }
+        let record = self.ledger.insert(LedgerTable::Inodes, &[id.0, 0, generation, 1]);
         if let Some(old) = make_room(&mut self.inodes).insert(id, Box::new(TrackedInode::new(record))) {
             self.ledger.free(LedgerTable::Inodes, old.record);
         }

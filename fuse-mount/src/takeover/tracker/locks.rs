@@ -139,17 +139,14 @@ impl RecordedLocks {
             self.add(id, handle, lock);
         }
         // Free the old records last, so that a crash cannot lose the rest of a range.
-        for record in replaced {
-            self.ledger.free(LedgerTable::Locks, record);
-        }
+        self.ledger.free_all(LedgerTable::Locks, replaced);
         handles
     }
 
     /// Removes the locks that were taken through a handle.
     pub(super) fn remove(&mut self, handle: u64) {
-        for record in self.extract(self.keys_through(handle).collect()) {
-            self.ledger.free(LedgerTable::Locks, record);
-        }
+        let removed = self.extract(self.keys_through(handle).collect());
+        self.ledger.free_all(LedgerTable::Locks, removed);
     }
 
     fn extract(&mut self, keys: Vec<RecordedLockKey>) -> Vec<LedgerRecord> {

@@ -38,9 +38,7 @@ impl Ledger {
             it.mark(FLAGS, STALE, true);
         }
         let records = locks::of_directories(self).filter(|(_, id, _)| lost.contains(&untagged(*id)));
-        for (record, ..) in records {
-            self.free(LedgerTable::Locks, record);
-        }
+        self.free_all(LedgerTable::Locks, records.map(|(record, ..)| record));
     }
 }
 
@@ -57,11 +55,6 @@ impl Tracker {
 
     pub fn remove_directory_lock(&self, node: FuseNodeId, holder: u64) -> Result<(), Errno> {
         let records = || locks::of_directories(&self.ledger).filter(|it| (untagged(it.1), it.2) == (node, holder));
-        self.update(|_| {
-            for (record, ..) in records() {
-                self.ledger.free(LedgerTable::Locks, record);
-            }
-        })
-        .ok_or(Errno::AGAIN)
+        self.update(|_| self.ledger.free_all(LedgerTable::Locks, records().map(|it| it.0))).ok_or(Errno::AGAIN)
     }
 }

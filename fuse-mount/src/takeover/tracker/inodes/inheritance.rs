@@ -23,28 +23,18 @@ use crate::takeover::previous_release;
 impl Inodes {
     /// Loads what `ledger` holds. `is_synced`: the previous daemon has written all its changes.
     pub(in super::super) fn load(ledger: Arc<Ledger>, is_synced: bool) -> Self {
-        let inodes = Default::default();
-        let handles = Default::default();
-        let aliases = Default::default();
-        let unsynced = HashSet::new();
-        let lost_locks = HashSet::new();
-        let revoked_mappings = BTreeSet::new();
-        let locks = RecordedLocks::load(Arc::clone(&ledger));
-        let changes = Changes::load(Arc::clone(&ledger));
-        let losses = Losses::load(Arc::clone(&ledger));
-        let sync_errors = SyncErrors::load(&ledger);
         let mut all = Self {
+            inodes: Default::default(),
+            handles: Default::default(),
+            aliases: Default::default(),
+            unsynced: HashSet::new(),
+            lost_locks: HashSet::new(),
+            revoked_mappings: BTreeSet::new(),
+            locks: RecordedLocks::load(Arc::clone(&ledger)),
+            changes: Changes::load(Arc::clone(&ledger)),
+            losses: Losses::load(Arc::clone(&ledger)),
+            sync_errors: SyncErrors::load(&ledger),
             ledger,
-            inodes,
-            handles,
-            aliases,
-            unsynced,
-            lost_locks,
-            revoked_mappings,
-            locks,
-            sync_errors,
-            changes,
-            losses,
         };
         for record in all.ledger.records(LedgerTable::Inodes) {
             let id = FuseNodeId(record.get(ID));

@@ -32,11 +32,7 @@ impl Inventory {
         let mut records = self.records.lock();
         match records.get(&node) {
             Some(record) if record.get(LOOKUPS) > count => record.set(LOOKUPS, record.get(LOOKUPS) - count),
-            _ => {
-                if let Some(record) = records.remove(&node) {
-                    self.ledger.free(LedgerTable::Inodes, record);
-                }
-            }
+            _ => self.ledger.free_all(LedgerTable::Inodes, records.remove(&node)),
         }
     }
 }
