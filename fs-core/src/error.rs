@@ -115,6 +115,9 @@ pub enum FsError {
     /// A request to a peer has timed out.
     #[error("another node is not responding; see lunfs status")]
     Unanswered,
+    /// A kernel has cached the size that a truncation would lower. The host must wait for it without the glock.
+    #[error("the file's size is in use")]
+    SizeCached,
     /// The volume is being unmounted.
     #[error("the volume is being unmounted")]
     Unmounting,
@@ -147,31 +150,31 @@ impl FsError {
     pub const fn errno(&self) -> i32 {
         // Linux's numbers (asm-generic/errno*.h).
         match self {
-            Self::NotFound => 2,                            // ENOENT
-            Self::Stale => 116,                             // ESTALE
-            Self::Exists => 17,                             // EEXIST
-            Self::NotDirectory => 20,                       // ENOTDIR
-            Self::IsDirectory => 21,                        // EISDIR
-            Self::NotEmpty => 39,                           // ENOTEMPTY
-            Self::Invalid(_) | Self::NotMountable(_) => 22, // EINVAL
-            Self::NameTooLong => 36,                        // ENAMETOOLONG
-            Self::NoSpace => 28,                            // ENOSPC
-            Self::QuotaExceeded { .. } => 122,              // EDQUOT
-            Self::Contended { .. } => 11,                   // EAGAIN
-            Self::TooLarge => 27,                           // EFBIG
-            Self::TooManyLinks => 31,                       // EMLINK
-            Self::NotPermitted(_) | Self::NotOwner(_) => 1, // EPERM
-            Self::NoSuchRange => 6,                         // ENXIO
-            Self::ReadOnly => 30,                           // EROFS
-            Self::NoAttribute => 61,                        // ENODATA
-            Self::ListTooLong(_) => 7,                      // E2BIG
-            Self::OutOfRange(_) => 34,                      // ERANGE
-            Self::Denied(_) => 13,                          // EACCES
-            Self::Unsupported(_) => 95,                     // EOPNOTSUPP
-            Self::CrossesQuota => 18,                       // EXDEV
-            Self::Frozen | Self::Unmounting => 16,          // EBUSY
-            Self::Interrupted => 4,                         // EINTR
-            Self::Unanswered => 110,                        // ETIMEDOUT
+            Self::NotFound => 2,                                      // ENOENT
+            Self::Stale => 116,                                       // ESTALE
+            Self::Exists => 17,                                       // EEXIST
+            Self::NotDirectory => 20,                                 // ENOTDIR
+            Self::IsDirectory => 21,                                  // EISDIR
+            Self::NotEmpty => 39,                                     // ENOTEMPTY
+            Self::Invalid(_) | Self::NotMountable(_) => 22,           // EINVAL
+            Self::NameTooLong => 36,                                  // ENAMETOOLONG
+            Self::NoSpace => 28,                                      // ENOSPC
+            Self::QuotaExceeded { .. } => 122,                        // EDQUOT
+            Self::Contended { .. } => 11,                             // EAGAIN
+            Self::TooLarge => 27,                                     // EFBIG
+            Self::TooManyLinks => 31,                                 // EMLINK
+            Self::NotPermitted(_) | Self::NotOwner(_) => 1,           // EPERM
+            Self::NoSuchRange => 6,                                   // ENXIO
+            Self::ReadOnly => 30,                                     // EROFS
+            Self::NoAttribute => 61,                                  // ENODATA
+            Self::ListTooLong(_) => 7,                                // E2BIG
+            Self::OutOfRange(_) => 34,                                // ERANGE
+            Self::Denied(_) => 13,                                    // EACCES
+            Self::Unsupported(_) => 95,                               // EOPNOTSUPP
+            Self::CrossesQuota => 18,                                 // EXDEV
+            Self::Frozen | Self::Unmounting | Self::SizeCached => 16, // EBUSY
+            Self::Interrupted => 4,                                   // EINTR
+            Self::Unanswered => 110,                                  // ETIMEDOUT
             Self::Corrupt { .. }
             | Self::Device(_)
             | Self::DiscardFailed(_)

@@ -6,6 +6,7 @@ use std::sync::{Arc, OnceLock, Weak};
 
 use cluster::epoch::Epoch;
 use cluster::id::NodeId;
+use fs_core::glock::calls::{CallChannel, IncomingCall};
 use fs_core::glock::service::{CacheInvalidation, Done};
 use node::runtime::member::Member;
 use node::runtime::{Durable, Frontend, Gate};
@@ -100,8 +101,9 @@ impl FuseFrontend {
 }
 
 impl Frontend for FuseFrontend {
-    fn on_joined(&self, member: &Member, lease: &Arc<Gate>) {
+    fn on_joined(&self, member: &Member, lease: &Arc<Gate>, calls: Weak<dyn CallChannel>) {
         self.cache.lease.set(Arc::clone(lease)).ok();
+        self.cache.on_joined(calls);
         let locks = FileLocks::new(member.clone(), Arc::clone(lease), Arc::clone(&self.cache.clock));
         self.file_locks.lock().get_or_insert(locks);
     }
@@ -112,6 +114,9 @@ impl Frontend for FuseFrontend {
             locks.release_cached_later();
         }
         let before = self.epoch.lock().replace(epoch.clone());
+        let has_lost_member = before.as_ref().is_some_and(|it| it.members.iter().any(|node| !epoch.has(*node)));
+        let is_resumed = before.as_ref().zip(predecessor).is_some_and(|(before, predecessor)| before.has(predecessor));
+        self.cache.on_epoch(epoch, is_resumed, has_lost_member);
         let failed_after = match before {
             Some(before) => {
                 // An epoch that this node has missed may have evicted a node that was leaving.
@@ -161,6 +166,22 @@ impl Frontend for FuseFrontend {
 
     fn has_cached_pages(&self, inode: u64) -> bool {
         self.cache.has_cached(self.cache.node_of(inode), &ALL)
+    }
+
+    fn on_call(&self, call: Box<dyn IncomingCall>) {
+        self.cache.on_call(call);
+    }
+
+    fn permits_resize(&self, inode: u64, old_bytes: u64, new_bytes: u64) -> bool {
+        self.cache.permits_resize(self.cache.node_of(inode), old_bytes, new_bytes)
+    }
+
+    fn lower_size(&self, inode: u64, size_bytes: u64) -> Done<'_> {
+        Box::pin(self.cache.lower_peers(self.cache.node_of(inode), size_bytes))
+    }
+
+    fn expect_open(&self, inode: u64) -> Done<'_> {
+        Box::pin(self.cache.watch(self.cache.node_of(inode)))
     }
 
     fn prune(&self, inode: u64) {

@@ -10,8 +10,8 @@
 //! | Applier | A reply that the kernel applies late undoes a forced lookup | `dentries/appliers` |
 //! | Old name | A peer renames a file between the kernel's two lookups for a rename | `dentries/renames` |
 //! | Attribute barrier | The kernel acts on a size, mode or owner that a peer has changed | `attributes/barrier` |
-//! | Probe | A READ contradicts `i_size`, until the daemon's statx(2) refreshes that | `attributes/reads` |
-//! | Refresh | A thread that applies a new size zeroes what a peer has appended since | `attributes/growth` |
+//! | Excess | A file has shrunk without a floor, and a READ ends before `i_size` | `size/excess` |
+//! | Watch, raise, floor | The kernel uses `i_size` without a request | `size` |
 //! | Refill | A READ puts old data into a page between a write's copy and its WRITE | `pages/write_through` |
 //! | Exposed page | The kernel zeroes a peer's append, because it is beyond `i_size` | `pages/zeroing` |
 //! | Settled zeroing | The kernel zeroes a write's page, unless the inode lock rules that out | `pages/zeroed_writes` |
@@ -61,12 +61,42 @@ mutant::declare! {
         CacheReplacement,
         /// No request waits for the kernel to hold the current size.
         SkipSizeBarrier,
-        /// A lock grant does not wait for a local update of the size.
-        SkipLockBarrier,
+        /// A call that grows a file returns without raising the size on its peers.
+        SkipRaise,
+        /// A truncation does not lower the size on its peers first.
+        SkipLowering,
+        /// A demotion does not wait for the end of a system call.
+        DemoteWithinCall,
+        /// An invalidation drops a last page that a reader holds.
+        DropHeldPage,
+        /// A demotion does not announce that the file is open.
+        DemoteWithoutWatch,
+        /// An open without the glock is not announced.
+        OpenWithoutWatch,
+        /// A node that joins does not ask for the watches of the earlier members.
+        SkipEarlierWatches,
+        /// No size is read again after a peer's failure.
+        KeepSizeAfterFailure,
+        /// A raise does not wait for a reply that will undo it.
+        RaiseBesideReplacement,
+        /// A node that is truncating a file waits for its inode lock when a peer truncates it too.
+        SkipStandIn,
+        /// A truncation has its peers lower their sizes although one cannot get its inode lock.
+        LowerWithoutHold,
+        /// A READ fills pages with data beyond `i_size`.
+        ReadBeyondSize,
+        /// A READ does not wait for a write-through that has read an earlier size.
+        IgnoreGap,
+        /// The kernel applies a report that resizes an open file.
+        ResizeInReport,
+        /// The kernel applies a report with a new mtime, and drops the pages that readers hold.
+        DropPagesForMtime,
+        /// A report lowers `i_size` while a write-through may hold the inode lock.
+        LowerBesideWrite,
+        /// An invalidation waits for the inode lock although a request that holds it waits for the invalidation.
+        AwaitServedWrite,
         /// A short read is returned while the kernel's size is larger.
         SkipShortRead,
-        /// A page that the kernel has zeroed beyond its outdated size stays cached.
-        KeepStaleTail,
         /// A page invalidation does not wait for the copies of pages that an old kernel writes back.
         SkipLateWriteback,
         /// The directory barrier does not wait for the kernel to apply a local change.
@@ -116,8 +146,6 @@ mutant::declare! {
         TrustUnsettledZeroes,
         /// The inode lock settles no zeroing, so later writes of zeroes fail.
         KeepZeroings,
-        /// A refused write drops the record of a smaller size that a thread has yet to apply.
-        ForgetShrinkers,
         /// A page that was read between two writers does not count as up to date.
         LoseInheritedPage,
         /// The last page stays cached during a write-through that extends it.
@@ -126,16 +154,6 @@ mutant::declare! {
         TrustExposedPages,
         /// A READ counts its pages as exposed to a resize because a probe is slow.
         ExposeAfterSlowProbe,
-        /// A read fails if a local resize waits for it, after a peer has resized the file.
-        FailReadBesideResize,
-        /// A read(2) in the situation of `FailReadBesideResize` gets zeroes instead of EOF.
-        ReadZeroesBesideResize,
-        /// An invalidation waits for the pages of a READ that waits for a local resize.
-        InvalidateWithdrawnPages,
-        /// A reply raises `i_size` while a probe is applying an earlier size.
-        GrowDuringRefresh,
-        /// The thread of a lookup applies the new size of an open file.
-        ResizeInLookup,
         /// A write-through fails while its pages may be dirty.
         RereadFailedWrite,
         /// msync(2) does not make the new mtime durable.

@@ -132,9 +132,9 @@ impl Interval {
     }
 }
 
-/// No process waits for a RELEASE, and the kernel names none in it.
+/// No process waits for a RELEASE, and the kernel names none in it. A probe belongs to the request that waits for it.
 fn is_counted(request: RequestSummary) -> bool {
-    !matches!(request.call, "RELEASE" | "RELEASEDIR")
+    !matches!(request.call, "RELEASE" | "RELEASEDIR") && !crate::proxy::is_worker(request.pid)
 }
 
 #[derive(Debug, Default)]

@@ -82,6 +82,11 @@ impl Requester {
         &NONE
     }
 
+    /// Whether the request comes from the kernel itself, or from a thread outside the daemon's PID namespace.
+    pub const fn is_hidden(&self) -> bool {
+        self.thread == 0 && self.kept.is_some()
+    }
+
     /// Drops `guard` after the reply has been sent.
     pub fn keep_until_reply(&self, guard: Box<dyn Send>) {
         if let Some(kept) = &self.kept {

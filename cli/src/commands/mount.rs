@@ -159,7 +159,7 @@ Daemon:
   cache=SIZE         size of the block cache (default: 256M, or an eighth of
                      the RAM if that is less)
   noidmap            refuse idmapped mounts; needed if the daemon cannot see
-                     its callers in /proc (separate PID namespace)
+                     its callers in /proc
   no_io_uring        read with a thread pool instead of io_uring
   transport=native|fuser
                      FUSE implementation (default: native; fuser requires

@@ -5,9 +5,9 @@ use futures_util::future::BoxFuture;
 use super::{Fs, OpFuture, ReadData};
 use crate::glock::service::Name;
 use crate::ops;
-use crate::ops::data::{ReadKind, WriteRequest};
+use crate::ops::data::ReadKind;
+use crate::types::InodeNo;
 use crate::types::fast::boxed;
-use crate::types::{Caller, InodeNo, WriteFlags};
 use crate::volume::atime::{Atime, AtimePolicy};
 
 impl Fs {
@@ -77,28 +77,5 @@ impl Fs {
     /// As [`ops::data::access`].
     pub fn access(&self, ino: InodeNo) -> OpFuture<'_, bool> {
         boxed(move || async move { self.checked(ops::data::access(&self.volume, ino).await).await })
-    }
-
-    /// As [`Fs::write`], for data that the page cache already has and keeps until it is invalidated.
-    ///
-    /// # Errors
-    /// As [`ops::data::write`].
-    pub fn write_through(
-        &self,
-        ino: InodeNo,
-        offset_bytes: u64,
-        data: Vec<u8>,
-        flags: WriteFlags,
-        caller: Caller,
-    ) -> OpFuture<'_, u32> {
-        boxed(move || async move {
-            let _changing = self.begin_write(ino, offset_bytes, data.len(), flags).await?;
-            if tracing::enabled!(tracing::Level::DEBUG) && self.may_ship(ino) {
-                tracing::debug!(inode = %ino, call = %"write", reason = "it goes through the page cache", "not shipped");
-            }
-            let request = WriteRequest { ino, flags, caller, is_cached: true };
-            let write = || ops::data::write(&self.volume, request, offset_bytes, &data);
-            Ok(self.run_change(write).await?.len)
-        })
     }
 }

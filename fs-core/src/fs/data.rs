@@ -1,5 +1,7 @@
 //! Provides the operations that read and write the data of a file.
 
+use futures_util::TryFutureExt;
+
 use super::{Fs, OpFuture, ReadData};
 use crate::ops;
 use crate::ops::data::{PageUse, ReadKind, WriteRequest, Written};
@@ -42,18 +44,29 @@ impl Fs {
         flags: WriteFlags,
         caller: Caller,
     ) -> OpFuture<'_, u32> {
+        let request = WriteRequest { ino, flags, caller, is_cached: false };
+        Box::pin(self.write_as(request, offset_bytes, data).map_ok(|written| written.len))
+    }
+
+    /// As [`Fs::write`], with the resulting size.
+    ///
+    /// # Errors
+    /// As [`ops::data::write`].
+    pub fn write_as(&self, request: WriteRequest, offset_bytes: u64, data: Vec<u8>) -> OpFuture<'_, Written> {
         boxed(move || async move {
-            if flags.from_cache {
-                return Ok(self.write_back(ino, offset_bytes, data, flags).await?.len);
+            let WriteRequest { ino, flags, caller, is_cached } = request;
+            if flags.from_cache && !is_cached {
+                return self.write_back(ino, offset_bytes, data, flags).await;
             }
             let _changing = self.begin_write(ino, offset_bytes, data.len(), flags).await?;
             let ship = || self.ship_write(ino, (offset_bytes, &data), flags, caller);
-            if let Some(shipped) = self.try_shipping(ino, ship).await {
+            if !is_cached && let Some(shipped) = self.try_shipping(ino, ship).await {
                 return self.checked(shipped).await;
             }
-            let request = WriteRequest { ino, flags, caller, is_cached: false };
-            let write = || ops::data::write(&self.volume, request, offset_bytes, &data);
-            Ok(self.run_change(write).await?.len)
+            if is_cached && tracing::enabled!(tracing::Level::DEBUG) && self.may_ship(ino) {
+                tracing::debug!(inode = %ino, call = %"write", reason = "it goes through the page cache", "not shipped");
+            }
+            self.run_change(|| ops::data::write(&self.volume, request, offset_bytes, &data)).await
         })
     }
 

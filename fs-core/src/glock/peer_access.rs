@@ -73,7 +73,8 @@ impl Glocks {
         read().filter(|_| demoted_grant() == Some(before))
     }
 
-    /// See [`LockService::glimpse`](super::LockService::glimpse). Also `None` if the node expects to need the glock next.
+    /// See [`LockService::glimpse`](super::LockService::glimpse). Also `None` if the node expects to need the glock
+    /// next.
     ///
     /// # Errors
     /// `Interrupted`.
@@ -139,6 +140,19 @@ impl Glocks {
     pub(crate) fn cache_pages(&self, name: Name, range_bytes: Range<u64>) {
         invariant!(self.has(name, Mode::Shared), "the kernel gets pages without glock {name}");
         self.service.kernel_caches().cache_pages(name, range_bytes);
+    }
+
+    /// See [`KernelCaches::permits_resize`].
+    ///
+    /// # Errors
+    /// `SizeCached`; `Interrupted`.
+    pub(crate) async fn prepare_resize(&self, name: Name, old_bytes: u64, new_bytes: u64) -> Result<(), FsError> {
+        let caches = self.service.kernel_caches();
+        if caches.permits_resize(name, old_bytes, new_bytes) {
+            return Ok(());
+        }
+        interrupt::unless_interrupted(caches.lower_size(name, new_bytes)).await?;
+        caches.permits_resize(name, old_bytes, new_bytes).ok_or(FsError::SizeCached)
     }
 
     /// See [`KernelCaches::begin_invalidation`].

@@ -178,6 +178,18 @@ pub trait KernelCaches: Send + Sync {
     /// Whether the kernel may have cached pages under `name`, which a demotion would have to invalidate.
     fn has_cached_pages(&self, name: Name) -> bool;
 
+    /// Whether a local append or SETATTR may change a file's size now. The caller holds the glock `name` exclusively.
+    /// Only a truncation is refused.
+    fn permits_resize(&self, name: Name, old_bytes: u64, new_bytes: u64) -> bool;
+
+    /// Tries to make a refused truncation permitted. The caller still holds the glock.
+    fn lower_size(&self, _name: Name, _size_bytes: u64) -> Done<'_> {
+        Box::pin(std::future::ready(()))
+    }
+
+    /// Prepares for the open of a file that a peer is creating for this node, before any other node can see it.
+    fn expect_open(&self, name: Name) -> Done<'_>;
+
     /// Begins to invalidate the kernel caches under `name` that the mode `keep` does not allow.
     fn begin_invalidation(&self, name: Name, keep: Mode) -> Box<dyn CacheInvalidation + '_>;
 
@@ -197,6 +209,14 @@ impl KernelCaches for NoKernelCaches {
 
     fn has_cached_pages(&self, _: Name) -> bool {
         false
+    }
+
+    fn permits_resize(&self, _: Name, _: u64, _: u64) -> bool {
+        true
+    }
+
+    fn expect_open(&self, _: Name) -> Done<'_> {
+        Box::pin(std::future::ready(()))
     }
 
     fn begin_invalidation(&self, _: Name, _: Mode) -> Box<dyn CacheInvalidation + '_> {

@@ -175,6 +175,7 @@ pub(crate) async fn setattr(volume: &Volume, ino: InodeNo, change: &SetAttr, cal
     }
 
     if let Some(size) = change.size_bytes.filter(|_| dinode.kind == FileKind::Regular) {
+        volume.glocks.prepare_resize(guard.name(), dinode.size, size).await?;
         beyond_eof::clear(volume, &dinode, size).await?;
     }
     let mut stage = Stage::new(volume, ino).on_behalf_of(caller);

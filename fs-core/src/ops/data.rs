@@ -194,13 +194,13 @@ async fn store_access_time(volume: &Volume, ino: InodeNo, guard: &mut GlockGuard
 }
 
 /// What all steps of a write have in common.
-#[derive(Clone, Copy)]
-pub(crate) struct WriteRequest {
-    pub(crate) ino: InodeNo,
-    pub(crate) flags: WriteFlags,
-    pub(crate) caller: Caller,
+#[derive(Debug, Clone, Copy)]
+pub struct WriteRequest {
+    pub ino: InodeNo,
+    pub flags: WriteFlags,
+    pub caller: Caller,
     /// The page cache has the data already, and keeps it while this node holds the glock.
-    pub(crate) is_cached: bool,
+    pub is_cached: bool,
 }
 
 /// The result of a write.
@@ -267,6 +267,8 @@ pub(crate) async fn write(
     let is_served = served::is_serving();
     if is_served {
         Box::pin(check_shippable(volume, &dinode, start, data.len())).await?;
+    } else if how.append {
+        volume.glocks.prepare_resize(guard.name(), start, start.saturating_add(data.len() as u64)).await?;
     }
     let given = data.len();
     let data = if how.from_cache { before_eof(data, start, dinode.size) } else { data };

@@ -6,6 +6,8 @@ use foldhash::fast::RandomState;
 
 /// The standard map with a faster hash. It is seeded but not cryptographic, so users must not choose the keys.
 pub type HashMap<K, V> = std::collections::HashMap<K, V, RandomState>;
+/// As [`HashMap`].
+pub type HashSet<K> = std::collections::HashSet<K, RandomState>;
 
 /// [`Box::pin`] without a copy. The future of an operation has up to 20 KiB, nearly all unused at its start; allocating
 /// first lets the compiler build it in place.

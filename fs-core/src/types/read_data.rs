@@ -18,6 +18,11 @@ impl ReadData {
         let len = len.min(buf.len() - start);
         Self { buf, start, len }
     }
+
+    /// Keeps only the first `len` bytes.
+    pub fn truncate(&mut self, len: usize) {
+        self.len = self.len.min(len);
+    }
 }
 
 impl std::ops::Deref for ReadData {

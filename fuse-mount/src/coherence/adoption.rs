@@ -89,6 +89,11 @@ impl Coherence {
                 cache.add_writer(node, kind == MAPPER).await;
             }
         }
+        if cache.is_open(node) {
+            self.watch_new(node).await;
+            let cache = Arc::clone(cache);
+            Arc::clone(&cache.clock).spawn(async move { cache.raise(Requester::none(), node).await });
+        }
         Ok(())
     }
 }

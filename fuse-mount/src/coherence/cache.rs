@@ -1,9 +1,10 @@
 //! Defines the caching modes of a mount, and `KernelCache`, the state that requests and glock demotions share.
 
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
+use fs_core::glock::calls::CallChannel;
 use fs_core::types::env::Env;
 use fuse::{FuseNodeId, TICK_MAX};
 use node::runtime::Gate;
@@ -50,13 +51,14 @@ pub struct KernelCache {
     pub(super) env: Arc<dyn Env>,
     /// The node's lease, which no cache timeout may outlast.
     pub lease: OnceLock<Arc<Gate>>,
+    /// Carries calls to the other members.
+    pub(super) channel: OnceLock<Weak<dyn CallChannel>>,
     /// The connection, the inode that the kernel knows as [`FuseNodeId::ROOT`], and the mode.
     connection: OnceLock<(Arc<dyn Kernel>, u64, CacheMode)>,
     pub(super) table: Mutex<CacheTable>,
-    /// Signalled when a READ or an invalidation of pages ends.
+    /// Signalled when the table changes in a way that a task may wait for.
     pub(super) changed: Notify,
     pub(super) probes: Mutex<Vec<Weak<MountProbe>>>,
-    pub(super) probe_count: AtomicU64,
     pub(super) has_warned_of_probes: AtomicBool,
     pub(super) ledger: OnceLock<Arc<Ledger>>,
     /// A daemon restart is waiting for the timeouts to expire, so replies get none.
@@ -77,11 +79,11 @@ impl KernelCache {
             env: clock.env(),
             clock,
             lease: OnceLock::new(),
+            channel: OnceLock::new(),
             connection: OnceLock::new(),
             table: Mutex::new(CacheTable::new()),
             changed: Notify::new(),
             probes: Mutex::default(),
-            probe_count: AtomicU64::new(0),
             has_warned_of_probes: AtomicBool::new(false),
             ledger: OnceLock::new(),
             is_uncached: AtomicBool::new(false),

@@ -1,6 +1,6 @@
 //! Invalidates the kernel's caches before an inode glock is demoted, and when the mount ends.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use fs_core::glock::service::{self, Done};
 use fuse::{FuseNodeId, TICK_MAX};
@@ -10,6 +10,7 @@ use super::cache::{KernelCache, POLL};
 use super::glock_history::CONTENDED;
 use super::kernel::Kernel;
 use super::pages::{ALL, PageInvalidation};
+use super::size::{KernelSize, WaitingDemotion};
 use super::table::{CacheTable, CachedInode};
 use super::timeouts::CacheTime;
 
@@ -79,13 +80,15 @@ impl KernelCache {
             self.table.lock().begin_demotion(node, self.now());
         }
         let mut pages = self.begin_invalidation(node, ALL, keeps_shared);
-        pages.passes_inode_lock = true;
-        Demotion { cache: self, node, keeps_shared, pages }
+        (pages.passes_inode_lock, pages.spares_last_page) = (true, self.table.lock().has_readers(node));
+        Demotion { cache: self, node, keeps_shared, pages, waiting: OnceLock::new() }
     }
 
     /// Called when the FUSE session has ended. Returns when the kernel serves nothing from its caches, so that the
     /// glocks can be unlocked.
     pub(crate) async fn drain(self: &Arc<Self>) {
+        self.table.lock().watches.has_ended = true;
+        self.changed.notify_waiters();
         drop(self.invalidate_open_files().await);
         if self.kernel().is_some_and(Kernel::is_aborted_and_mounted) {
             self.invalidate_all_attributes();
@@ -110,23 +113,43 @@ pub(crate) struct Demotion<'a> {
     node: FuseNodeId,
     keeps_shared: bool,
     pages: PageInvalidation,
+    waiting: OnceLock<WaitingDemotion<'a>>,
 }
 
 impl Demotion<'_> {
     /// Invalidates attributes and pages while local operations still run, since the kernel may wait for one.
     pub(crate) async fn invalidate(&self) {
+        let (cache, node) = (self.cache, self.node);
+        if cache.table.lock().has_unfinished_call(node) {
+            self.waiting.get_or_init(|| WaitingDemotion::new(cache, node));
+            cache.await_call_end(node, KernelSize::keeps_glock).await;
+        }
+        let watch = async {
+            if self.needs_watch() {
+                cache.watch(node).await;
+            }
+        };
         let pages = async {
             if !mutant!(KeepPages) {
                 self.pages.invalidate().await;
             }
         };
-        tokio::join!(self.cache.invalidate_for_demotion(self.node, self.keeps_shared), pages);
+        tokio::join!(cache.invalidate_for_demotion(node, self.keeps_shared), pages, watch);
     }
 
-    /// Called while no operation holds the glock. Returns false if the kernel has cached pages again, so that
-    /// `invalidate` must be repeated.
+    fn needs_watch(&self) -> bool {
+        let table = self.cache.table.lock();
+        !self.keeps_shared
+            && table.is_open(self.node)
+            && !table.watches.is_announced(self.node)
+            && !mutant!(DemoteWithoutWatch)
+    }
+
+    /// Called while no operation holds the glock. Returns false if a program has cached pages again, or has
+    /// opened or changed the file, so that `invalidate` must be repeated.
     pub(crate) fn complete(&self) -> bool {
-        if !self.pages.is_complete() && !mutant!(KeepPages) {
+        let has_call = self.cache.table.lock().has_unfinished_call(self.node);
+        if has_call || self.needs_watch() || !self.pages.is_complete() && !mutant!(KeepPages) {
             return false;
         }
         if cfg!(debug_assertions) && !self.keeps_shared && self.cache.kernel().is_some() {

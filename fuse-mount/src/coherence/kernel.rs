@@ -6,7 +6,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI32, AtomicU32, Ordering};
 
-use fs_core::types::attr::{FileKind, Ownership, Timestamp};
+use fs_core::types::attr::{Attr, FileKind, Ownership, Timestamp};
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -25,6 +25,9 @@ pub trait Kernel: std::fmt::Debug + Send + Sync {
     fn invalidate_attributes(&self, node: FuseNodeId) -> bool;
     /// Invalidates the attributes, and writes back and drops the pages of `range`.
     fn invalidate_pages(&self, node: FuseNodeId, range: Range<u64>) -> KernelCall<()>;
+    /// Raises `i_size` to the end of `range`, and then waits for the lock of its first page. Returns whether the kernel
+    /// knows the inode.
+    fn raise_size(&self, node: FuseNodeId, range: Range<u64>) -> KernelCall<bool>;
     /// Drops dentries, each under the inode lock of `parent`.
     fn invalidate_entries(&self, parent: FuseNodeId, names: Vec<Box<[u8]>>) -> KernelCall<()>;
     /// Waits for the replies to the writeback of `range` that the kernel has sent. `None` on a kernel whose
@@ -46,22 +49,21 @@ pub trait Kernel: std::fmt::Debug + Send + Sync {
     /// Has a thread make [`MountProbe::lookup`]. Returns true when the thread has revalidated the dentry, although it
     /// may still wait for the directory's inode lock.
     fn force_lookup(&self, probe: Arc<MountProbe>) -> KernelCall<bool>;
+    /// Looks `name` up as a program would, in the directory with this node ID, inode number and generation. Returns
+    /// false if a repetition may succeed.
+    fn look_up(&self, directory: (FuseNodeId, u64, u64), name: Vec<u8>) -> KernelCall<bool>;
     /// The current state of each of `threads`.
     fn thread_states(&self, threads: Vec<u32>) -> KernelCall<Vec<ThreadState>>;
     /// The parts of the buffer of a direct READ of `thread` that are shared, writable mappings of this mount.
-    fn read_destination(&self, thread: u32, node: FuseNodeId, offset: u64, len: usize) -> KernelCall<Vec<Destination>>;
+    fn read_destination(&self, thread: u32, node: FuseNodeId, offset: u64, len: usize) -> KernelCall<ReadBuffer>;
     /// The data for `range` of the file in the buffer of the write call of `thread`.
     fn write_source(&self, thread: u32, node: FuseNodeId, range: Range<u64>) -> KernelCall<Option<Vec<u8>>>;
     /// Whether the truncation that `thread` waits for comes from the kernel, inside a write call. `None`: the daemon
     /// cannot see the thread, or does not know its call.
     fn truncates_in_write(&self, thread: u32) -> KernelCall<Option<bool>>;
-    /// Whether `thread` is known to sleep in a call that reads a file, such as read(2) or sendfile(2).
-    fn is_in_read(&self, _thread: u32) -> KernelCall<bool> {
-        Box::pin(std::future::ready(false))
-    }
 
-    /// Whether `thread` is known to be in statx(2) or fstatat(2).
-    fn is_in_stat(&self, _thread: u32) -> KernelCall<bool> {
+    /// Whether `thread` is known to sleep in a page fault of its own code.
+    fn is_in_fault(&self, _thread: u32) -> KernelCall<bool> {
         Box::pin(std::future::ready(false))
     }
 
@@ -86,11 +88,19 @@ pub trait Kernel: std::fmt::Debug + Send + Sync {
     fn is_aborted_and_mounted(&self) -> bool;
 }
 
+/// Where a direct READ puts its data.
+#[derive(Debug, Default)]
+pub struct ReadBuffer {
+    /// The parts that go to shared, writable mappings of this mount.
+    pub parts: Vec<Destination>,
+    /// If the read is asynchronous, its buffer is unknown. These are then the files that the thread maps in that way.
+    pub candidates: Vec<u64>,
+}
+
 /// A *probe*: system calls that the daemon has a thread make on its own mount. FUSE never tells a server whether the
 /// kernel applied a reply, but the thread that made the request can read the cached result.
 #[derive(Debug)]
 pub struct MountProbe {
-    pub(super) number: u64,
     pub node: FuseNodeId,
     pub ino: u64,
     pub generation: u64,
@@ -99,29 +109,24 @@ pub struct MountProbe {
     pub action: Action,
     /// The probing thread, which [`Kernel::probe`] sets while that runs. Otherwise 0.
     pub thread: AtomicU32,
-    /// A size that the kernel is known to hold, or 0.
-    pub(super) kernel_size: u64,
     /// The attributes that the daemon has replied to the probing thread.
     pub(super) reported: Mutex<Option<AttributeSnapshot>>,
+    /// For `Action::Apply`: the number of its request, and the size in the reply.
+    pub(super) applied: Mutex<Option<(u64, u64)>>,
     pub lookup: Option<ForcedLookup>,
 }
 
-/// The receiver of a reply with a smaller size.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Shrinker {
-    Thread(u32),
-    /// The number of a probe. Its thread goes on to serve others.
-    Probe(u64),
-}
-
-impl Shrinker {
-    /// A thread that the daemon cannot see. It never ends.
-    pub(super) const UNKNOWN: Self = Self::Thread(0);
-
-    pub(super) const fn of_probe(probe: &MountProbe) -> Self {
-        Self::Probe(probe.number)
+impl MountProbe {
+    pub(super) fn note_reported(&self, attr: &Attr) {
+        let owner = Ownership { uid: attr.uid, gid: attr.gid };
+        *self.reported.lock() =
+            Some(AttributeSnapshot { size: attr.size_bytes, owner, permissions: attr.permissions, ctime: attr.ctime });
     }
 }
+
+/// The atime that the SETATTR of an `Action::Apply` carries. The request can outlive its daemon, and the next one must
+/// not execute it either.
+pub const PROBE_ATIME: Timestamp = Timestamp { sec: 0, nsec: 586_637_001 };
 
 /// A lookup in the probe's directory that makes the kernel revalidate a dentry.
 #[derive(Debug)]
@@ -156,8 +161,17 @@ pub enum Action {
     Nothing,
     /// Makes the kernel send GETATTR and process the reply.
     Refresh,
+    /// Makes the kernel send GETATTR, whose reply it may be made to discard like any other.
+    Read,
     /// Waits until the inode lock is free.
     PassInodeLock,
+    /// Makes the kernel send a SETATTR of [`PROBE_ATIME`], whose reply it always applies. On a read-only mount, a
+    /// GETATTR takes its place.
+    Apply,
+    /// Evicts the pages from an offset on that are clean and that no reader holds.
+    DropPages {
+        from: u64,
+    },
 }
 
 /// The attributes that the kernel acts on without a request, as a probe has read them or a reply has carried them.

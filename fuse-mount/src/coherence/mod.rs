@@ -7,10 +7,10 @@
 //!    dentry or reads a page, so they bound all caches except mappings, which the daemon or its guardian invalidates.
 //! 3. A glock demotion never waits for a kernel lock that a request may hold while it waits for a peer.
 //!
-//! Each kind of cache has a folder, which defines its state and keeps the fields private: `dentries`, `attributes` and
-//! `pages`. The `table` composes those states, for the mount and for each inode, and `cache` holds it under one mutex.
-//! A folder adds its transitions to `CacheTable`, its waits and calls into the kernel to [`KernelCache`], and the entry
-//! points for handlers to [`Coherence`]. The other files span the caches:
+//! Each kind of cache has a folder, which defines its state and keeps the fields private: `dentries`, `attributes`,
+//! `size` and `pages`. The `table` composes those states, for the mount and for each inode, and `cache` holds it under
+//! one mutex. A folder adds its transitions to `CacheTable`, its waits and calls into the kernel to [`KernelCache`],
+//! and the entry points for handlers to [`Coherence`]. The other files span the caches:
 //!
 //! | Concern | Module |
 //! | --- | --- |
@@ -20,7 +20,7 @@
 //! | Calls on the daemon's own mount | `probes` |
 //! | Inodes from an earlier daemon | `adoption` |
 //! | A mount without peers | `unshared` |
-//! | The kernel: its interface, a real one, differences between versions | `kernel`, `linux`, `kernel_versions` |
+//! | The kernel: its interface, a real one, differences between versions | `kernel`, `linux`, `policy` |
 //!
 //! In this module, a variable `node` is FUSE's ID of an inode, not a cluster node. The *requester* is the thread that
 //! waits for the running request; its ID is 0 if the daemon cannot see it.
@@ -37,12 +37,13 @@ mod eviction;
 mod glock_history;
 mod handles;
 pub mod kernel;
-mod kernel_versions;
 mod linux;
 mod opens;
 mod pages;
+mod policy;
 mod probes;
 mod replies;
+mod size;
 mod table;
 mod timeouts;
 mod unshared;
@@ -54,12 +55,14 @@ use std::sync::{Arc, OnceLock};
 use attributes::FailedWrites;
 pub use cache::{CacheMode, KernelCache};
 use fs_core::fs::Fs;
-use fuse::{FuseNodeId, Requester};
+use fuse::FuseNodeId;
 use kernel::Kernel;
 pub use linux::{InodeAddress, execute_probe, open_inode};
 pub(crate) use linux::{Linux, Uptime};
 pub(crate) use pages::ALL;
 use parking_lot::Mutex;
+use policy::PagePolicy;
+pub(crate) use size::CallKind;
 pub use timeouts::TIMEOUT_MAX;
 use unshared::Unshared;
 
@@ -74,6 +77,7 @@ pub struct Coherence {
     fs: Arc<Fs>,
     policy: CachePolicy,
     kernel: OnceLock<Arc<dyn Kernel>>,
+    pages: OnceLock<PagePolicy>,
     failed_writes: FailedWrites,
     /// Numbers the open file descriptions.
     opens: AtomicU64,
@@ -96,6 +100,7 @@ impl Coherence {
             fs,
             policy,
             kernel: OnceLock::new(),
+            pages: OnceLock::new(),
             failed_writes: FailedWrites::default(),
             opens: AtomicU64::new(0),
             explained_causes: Mutex::default(),
@@ -113,12 +118,17 @@ impl Coherence {
         }
     }
 
+    fn page_policy(&self) -> PagePolicy {
+        self.pages.get().copied().unwrap_or_default()
+    }
+
     /// Called before the first request.
     pub(crate) fn connect(&self, kernel: Arc<dyn Kernel>) {
         self.fs.check_credentials(Box::new(credentials::RequesterCredentials(self.shared().cloned())));
         if let Some(cache) = self.shared() {
             cache.table.lock().dentries.set_records_max(self.fs.inode_budget().saturating_mul(3) / 2);
             self.fs.set_mappings(Box::new(pages::KernelMappings(Arc::clone(cache))));
+            self.pages.set(PagePolicy::new(kernel.protocol(), self.mode, self.caches_read_write)).ok();
             cache.connect(Arc::clone(&kernel), self.fs.root().get(), self.mode);
         }
         self.kernel.set(kernel).ok();
@@ -142,10 +152,5 @@ impl Coherence {
     /// Whether descriptors with `O_DIRECT` write in parallel.
     pub(crate) fn has_parallel_writes(&self) -> bool {
         self.shared().is_some() && self.kernel.get().is_some_and(|kernel| kernel.protocol().has_parallel_writes())
-    }
-
-    /// Whether the running request comes from the daemon's own probe.
-    pub(crate) fn serves_probe(&self, requester: &Requester) -> bool {
-        self.shared().is_some_and(|cache| cache.serves_probe(requester))
     }
 }

@@ -2,6 +2,7 @@
 
 use std::sync::atomic::Ordering;
 
+use fs_core::error::FsError;
 use fs_core::types::addr::InodeNo;
 use fs_core::types::attr::{Attr, Caller, OpenFlags};
 use fuse::requester::{AccessMode, Intent};
@@ -9,7 +10,7 @@ use fuse::{Errno, FuseNodeId, Opened, Requester};
 
 use super::cache::CacheMode;
 use super::handles::{KIND_BITS, MAPPER, READDIR_CACHE, READER, WRITER, kind_of};
-use super::kernel_versions::MmapSupport;
+use super::policy::{Circumstances, MmapSupport};
 use super::{CachePolicy, Coherence};
 
 impl Coherence {
@@ -30,13 +31,20 @@ impl Coherence {
         }
         let node = FuseNodeId(ino.get());
         if let Some(cache) = self.shared() {
+            // A probe opens the file only to name it in a call.
+            if cache.serves_probe(requester) {
+                return Ok(Opened { keep_cache: true, direct: true, handle: self.handle(0) });
+            }
             cache.table.lock().note_opener(node, requester.thread);
         }
         let opened = self.open_without_barrier(requester, ino, flags, caller).await?;
         if let Some(cache) = self.shared() {
             cache.repeat_missed_invalidations();
-            cache.attribute_barrier(requester, node).await.inspect_err(|_| self.close(node, opened.handle))?;
-            self.settle_shrinking(requester, node).await;
+            let prepare = async {
+                self.prepare_size(requester, node, ino).await?;
+                cache.attribute_barrier(requester, node).await
+            };
+            prepare.await.inspect_err(|_| self.close(node, opened.handle))?;
         }
         Ok(opened)
     }
@@ -78,7 +86,10 @@ impl Coherence {
         // Registered first: a lease loss then either invalidates the file's pages or delays this open.
         let mut opened = self.register(requester, node);
         let checked = async {
-            self.fs.open(ino, flags, caller).await?;
+            self.open_in_filesystem(requester, ino, flags, caller).await?;
+            if let Some(cache) = self.shared() {
+                cache.watch_unless_held(node, || self.fs.holds_glock(ino)).await?;
+            }
             self.choose_caching(requester, node, &mut opened, flags, false).await;
             if let Some(cache) = self.shared().filter(|_| !opened.direct) {
                 cache.await_parallel_writes(node).await?;
@@ -94,6 +105,32 @@ impl Coherence {
         checked.await.map(|()| opened).inspect_err(|_| self.close(node, opened.handle))
     }
 
+    /// Only the CREATE of an existing file truncates it here. Otherwise the kernel sends a SETATTR.
+    async fn open_in_filesystem(
+        &self,
+        requester: &Requester,
+        ino: InodeNo,
+        flags: OpenFlags,
+        caller: Caller,
+    ) -> Result<(), Errno> {
+        if !flags.truncate {
+            return Ok(self.fs.open(ino, flags, caller).await.map(drop)?);
+        }
+        let node = FuseNodeId(ino.get());
+        let truncation = self.begin_truncation(requester, node).await;
+        let open = async {
+            loop {
+                match self.fs.open(ino, flags, caller).await {
+                    Err(FsError::SizeCached) => self.prepare_truncation(node).await?,
+                    opened => return Ok(opened.map(drop)?),
+                }
+            }
+        };
+        let opened: Result<(), Errno> = open.await;
+        truncation.end_truncation(opened.is_ok().then_some(0)).await;
+        opened
+    }
+
     /// Opens the file that CREATE or TMPFILE has just made.
     pub(crate) async fn open_new(
         &self,
@@ -104,6 +141,7 @@ impl Coherence {
     ) -> Opened {
         let mut opened = self.register(requester, node);
         self.choose_caching(requester, node, &mut opened, flags, is_temporary).await;
+        self.watch_new(node).await;
         opened
     }
 
@@ -123,39 +161,29 @@ impl Coherence {
         flags: OpenFlags,
         is_temporary: bool,
     ) {
-        let Some((cache, kernel)) = self.shared().zip(self.kernel.get()) else { return };
-        let mappings = MmapSupport::of(kernel.protocol());
+        let Some((cache, policy)) = self.shared().zip(self.pages.get()) else { return };
         let intent = requester.intent;
         let can_map = matches!(intent.access, AccessMode::ReadWrite | AccessMode::ReadAppend);
         if flags.write {
             cache.add_writer(node, can_map).await;
             opened.handle = self.handle(if can_map { MAPPER } else { WRITER });
         }
-        if self.mode == CacheMode::Cached {
-            let has_writers = cache.has_writers(node);
-            let is_worthwhile = if flags.write {
-                // A writer's pages need the exclusive glock, so even a peer that only reads would invalidate them.
-                let is_requested = cache.table.lock().is_requested_by_peer(node, cache.now());
-                // If the daemon cannot see the thread, it cannot restore data that a writeback zeroes during the
-                // thread's write.
-                let is_hidden = requester.thread == 0;
-                self.caches_read_write
-                    && !(is_requested
-                        || is_hidden
-                        || is_temporary
-                        || self.fs.records_each_access(false)
-                        || self.fs.is_frozen())
-            } else {
-                !has_writers && !cache.table.lock().is_contended(node, cache.now())
-            };
-            // On a frozen volume, READs for pages that a mapping could dirty wait for the thaw.
-            let needs_daemon =
-                !flags.write && (self.fs.records_each_access(false) || has_writers && self.fs.is_frozen());
-            opened.direct = needs_daemon || !mappings.caches(intent, is_worthwhile);
-        }
+        let (is_contended, is_requested) = {
+            let (table, now) = (cache.table.lock(), cache.now());
+            (table.is_contended(node, now), table.is_requested_by_peer(node, now))
+        };
+        let circumstances = Circumstances {
+            records_each_access: self.fs.records_each_access(false),
+            is_frozen: self.fs.is_frozen(),
+            has_writers: cache.has_writers(node),
+            is_contended,
+            is_requested,
+            is_temporary,
+        };
+        opened.direct = !policy.caches(intent, circumstances);
         tracing::trace!(inode = node.0, ?intent.access, opened.direct, "file opened");
-        if opened.direct && mappings != MmapSupport::Direct && intent.access != AccessMode::Write {
-            self.explain_unmappable(node, mappings, intent);
+        if opened.direct && policy.mappings != MmapSupport::Direct && intent.access != AccessMode::Write {
+            self.explain_unmappable(node, policy.mappings, intent);
         }
     }
 

@@ -13,7 +13,7 @@ use fuse::{Errno, FuseNodeId, Requester};
 use parking_lot::Mutex;
 
 use super::cache::KernelCache;
-use super::kernel::{Action, AttributeSnapshot, ForcedLookup, MountProbe, ProbeError, Shrinker};
+use super::kernel::{Action, AttributeSnapshot, ForcedLookup, MountProbe, ProbeError};
 
 pub(super) const WARN_AFTER: Duration = Duration::from_secs(10);
 
@@ -22,16 +22,6 @@ impl KernelCache {
     pub(super) fn running_probe(&self, requester: &Requester) -> Option<Arc<MountProbe>> {
         let is_requester = |probe: &Arc<MountProbe>| probe.thread.load(Ordering::SeqCst) == requester.thread;
         self.probes.lock().iter().filter_map(Weak::upgrade).find(is_requester).filter(|_| requester.thread != 0)
-    }
-
-    /// Whether `shrinker` is a probe that is still in its system calls.
-    pub(super) fn runs_probe(&self, shrinker: Shrinker) -> bool {
-        let is_running = |probe: &MountProbe| probe.thread.load(Ordering::SeqCst) != 0;
-        self.probes
-            .lock()
-            .iter()
-            .filter_map(Weak::upgrade)
-            .any(|it| Shrinker::of_probe(&it) == shrinker && is_running(&it))
     }
 
     pub(super) fn serves_probe(&self, requester: &Requester) -> bool {
@@ -46,11 +36,6 @@ impl KernelCache {
             && !mutant!(ProbeLocksRoot)
     }
 
-    /// Whether the running request is that of a probe which lowers the kernel's size to `size`.
-    pub(super) fn lowers_size(&self, requester: &Requester, size: u64) -> bool {
-        self.running_probe(requester).is_some_and(|probe| size < probe.kernel_size)
-    }
-
     /// Runs a probe. Returns the attributes that the kernel holds, and those that the daemon has replied to the probe's
     /// own request. `None`: the daemon cannot reach the inode, and the running request proceeds without its coherence
     /// guarantee.
@@ -60,28 +45,27 @@ impl KernelCache {
         node: FuseNodeId,
         action: Action,
     ) -> Result<Option<(AttributeSnapshot, Option<AttributeSnapshot>)>, Errno> {
-        self.probe_from(requester, 0, node, action).await
+        let Some(probe) = self.new_probe(requester, node, action, None) else { return Ok(None) };
+        self.run_probe(probe).await
     }
 
     pub(super) fn new_probe(
         &self,
         requester: &Requester,
-        kernel_size: u64,
         node: FuseNodeId,
         action: Action,
         lookup: Option<ForcedLookup>,
     ) -> Option<Arc<MountProbe>> {
         let (ino, generation) = self.with_attributes(node, |cached| cached.identity())?;
         let probe = Arc::new(MountProbe {
-            number: self.probe_count.fetch_add(1, Ordering::Relaxed),
             node,
             ino,
             generation,
             requester: requester.thread,
             action,
             thread: AtomicU32::new(0),
-            kernel_size,
             reported: Mutex::new(None),
+            applied: Mutex::new(None),
             lookup,
         });
         self.probes.lock().retain(|probe| probe.strong_count() > 0);
@@ -89,36 +73,27 @@ impl KernelCache {
         Some(probe)
     }
 
-    pub(super) async fn probe_from(
-        &self,
-        requester: &Requester,
-        kernel_size: u64,
-        node: FuseNodeId,
-        action: Action,
-    ) -> Result<Option<(AttributeSnapshot, Option<AttributeSnapshot>)>, Errno> {
-        let Some(probe) = self.new_probe(requester, kernel_size, node, action, None) else { return Ok(None) };
-        self.run_probe(probe).await
-    }
-
     pub(super) async fn run_probe(
         &self,
         probe: Arc<MountProbe>,
     ) -> Result<Option<(AttributeSnapshot, Option<AttributeSnapshot>)>, Errno> {
         let Some(kernel) = self.kernel() else { return Ok(None) };
-        match self.while_serving(kernel.probe(Arc::clone(&probe))).await.ok_or(Errno::IO)? {
-            Ok(found) => {
-                self.end_shrinker(probe.node, Shrinker::of_probe(&probe));
-                Ok(Some((found, *probe.reported.lock())))
-            }
+        let found = self.while_serving(kernel.probe(Arc::clone(&probe))).await.ok_or(Errno::IO)?;
+        self.with_attributes(probe.node, |cached| {
+            cached.is_unreachable = matches!(found, Err(ProbeError::Unreachable(_)))
+        });
+        match found {
+            Ok(found) => Ok(Some((found, *probe.reported.lock()))),
             Err(ProbeError::Request(errno)) => Err(errno),
             Err(ProbeError::Unreachable(error)) => {
-                if !self.has_warned_of_probes.swap(true, Ordering::Relaxed) {
+                // The kernel may have evicted a file that no request uses.
+                let is_in_use = probe.requester != 0 || self.is_open(probe.node);
+                if is_in_use && !self.has_warned_of_probes.swap(true, Ordering::Relaxed) {
                     tracing::warn!(
                         inode = probe.ino,
                         %error,
-                        "cannot open a file through this mount to verify its size in the kernel; programs that \
-                         neither lock nor fstat a file may use an outdated size. Keep the mount point visible to \
-                         the daemon, and give the daemon CAP_DAC_READ_SEARCH"
+                        "cannot open a file through this mount; programs may read zeroes beside a peer's truncation or \
+                         append. Keep the mount point visible to the daemon, and give the daemon CAP_DAC_READ_SEARCH"
                     );
                 }
                 Ok(None)

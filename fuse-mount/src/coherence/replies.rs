@@ -3,7 +3,7 @@
 //! A *barrier* delays a reply until the kernel's cached state is current: the directory barrier for dentries, and the
 //! attribute barrier for size, mode and owner.
 
-use std::sync::Arc;
+use std::sync::{Arc, Once};
 use std::time::Duration;
 
 use fs_core::fs::Fs;
@@ -14,6 +14,7 @@ use fuse::{Attributes, Entry, Errno, FuseNodeId, LookupResult, Requester};
 use super::cache::KernelCache;
 use super::dentries::{DentryKey, LookupDecision};
 use super::glock_history::Ticket;
+use super::kernel::Action;
 use super::timeouts::{CacheTime, FOREVER, SHORT, TIMEOUT_LONG};
 use super::{CachePolicy, Coherence};
 
@@ -38,9 +39,6 @@ impl KernelCache {
                 }
                 self.directory_barrier(requester, fs, (node, attr), ticket, is_lookup).await.map_err(Errno::from)
             }
-            // Waiting would deadlock: a short read waits for this probe, and the invalidation of the tail waits for
-            // that read.
-            _ if self.lowers_size(requester, attr.size_bytes) => Ok(()),
             _ => self.await_tail(node).await,
         }
     }
@@ -88,25 +86,6 @@ impl Coherence {
     /// Builds a reply that passes one of the filesystem's inode references to the kernel. `limit` bounds the
     /// attributes' timeout.
     pub(super) fn entry(&self, requester: &Requester, attr: Attr, ticket: Ticket, limit: Duration) -> Entry {
-        self.build_entry(requester, attr, ticket, limit, true)
-    }
-
-    /// As [`Coherence::entry`], for LOOKUP and READDIRPLUS. They have no attribute barrier, so their thread must not
-    /// resize an open file.
-    fn found_entry(&self, requester: &Requester, attr: Attr, ticket: Ticket) -> Entry {
-        let entry = self.build_entry(requester, attr, ticket, FOREVER, false);
-        self.withhold_size(entry.node);
-        entry
-    }
-
-    fn build_entry(
-        &self,
-        requester: &Requester,
-        attr: Attr,
-        ticket: Ticket,
-        limit: Duration,
-        may_resize: bool,
-    ) -> Entry {
         let node = self.node_of(attr.ino);
         let attr_valid = match &self.policy {
             CachePolicy::Unshared(unshared) => {
@@ -114,7 +93,8 @@ impl Coherence {
                 unshared.timeout
             }
             CachePolicy::Shared(cache) => {
-                cache.record_report(requester, node, &attr, 1, may_resize);
+                cache.report(requester, node, &attr, 1);
+                let limit = if cache.admit_report(requester, node, &attr) { limit } else { Duration::ZERO };
                 cache.attribute_timeout(requester, node, &attr, ticket, limit)
             }
         };
@@ -129,7 +109,10 @@ impl Coherence {
         let Some(ino) = InodeNo::new(node.0).filter(|_| node != FuseNodeId::ROOT) else { return };
         match &self.policy {
             CachePolicy::Unshared(unshared) => unshared.forget(node, count),
-            CachePolicy::Shared(cache) => cache.table.lock().forget(node, count),
+            CachePolicy::Shared(cache) => {
+                cache.table.lock().forget(node, count);
+                cache.unwatch_evicted(node);
+            }
         }
         self.fs.forget(ino, count);
     }
@@ -153,23 +136,30 @@ impl Coherence {
                 return Ok(reply);
             }
         }
-        if !cache.serves_probe(requester) {
-            cache.yield_to_invalidation(node).await;
+        match cache.running_probe(requester) {
+            Some(probe) if probe.action == Action::Apply && probe.node == node => {
+                return self
+                    .serve_applying_probe(requester, node, ino)
+                    .await
+                    .inspect(|it| probe.note_reported(&it.attr));
+            }
+            Some(_) => {}
+            None => {
+                cache.yield_to_invalidation(node).await;
+                cache.watch_unless_held(node, || self.fs.holds_glock(ino)).await?;
+            }
         }
         let ticket = self.ticket();
-        let cached_mtime = cache.mtime_of_pages(requester, node);
-        let read = async {
-            let attr = cache.read_attributes(requester, &self.fs, node, ino).await?;
-            Ok(Attr { mtime: cached_mtime.unwrap_or(attr.mtime), ..attr })
-        };
-        let attr = cache.read_and_report(requester, node, read).await?;
+        let attr =
+            cache.read_and_report(requester, node, || cache.read_attributes(requester, &self.fs, node, ino)).await?;
         cache.await_barriers(requester, &self.fs, &attr, ticket, false).await?;
-        if cache.may_skip_barrier(requester, node, attr.size_bytes).await? {
+        // The barrier would last as long as a local truncation that frees blocks, and stat(2) shows the reply's values.
+        if !requester.intent.is_for_size && cache.is_freeing_blocks(node) {
+            self.invalidate_attributes(node);
             return Ok(Attributes { attr, valid: Duration::ZERO });
         }
         cache.attribute_barrier(requester, node).await?;
-        self.settle_shrinking(requester, node).await;
-        let limit = if cached_mtime.is_some() { Duration::ZERO } else { FOREVER };
+        let limit = if cache.admit_report(requester, node, &attr) { FOREVER } else { Duration::ZERO };
         Ok(Attributes {
             attr,
             valid: cache.retain_attributes(
@@ -182,11 +172,24 @@ impl Coherence {
     }
 
     /// Begins a LOOKUP, and returns its ticket and start time.
-    pub(crate) async fn begin_lookup(&self) -> (Ticket, CacheTime) {
+    ///
+    /// # Errors
+    /// `EPERM` for a thread that the daemon cannot see. Its rename could succeed beside a peer's, without a request.
+    pub(crate) async fn begin_lookup(&self, requester: &Requester) -> Result<(Ticket, CacheTime), Errno> {
         if let Some(cache) = self.shared() {
+            if requester.is_hidden() {
+                static WARNING: Once = Once::new();
+                WARNING.call_once(|| {
+                    tracing::error!(
+                        "a process outside the daemon's PID namespace cannot use a shared mount (EPERM); run the \
+                         daemon's container in the host's PID namespace. This is logged once"
+                    );
+                });
+                return Err(Errno::PERM);
+            }
             cache.await_relocations().await;
         }
-        (self.ticket(), self.shared().map_or(CacheTime::ZERO, |cache| cache.now()))
+        Ok((self.ticket(), self.shared().map_or(CacheTime::ZERO, |cache| cache.now())))
     }
 
     /// Builds the reply to a LOOKUP that has found an inode. It consumes the reference to the inode, even if it fails.
@@ -215,7 +218,7 @@ impl Coherence {
             .await
             .inspect_err(|_| self.fs.forget(attr.ino, 1))?;
         cache.yield_to_barrier(self.node_of(attr.ino)).await;
-        let mut entry = self.found_entry(requester, attr, ticket);
+        let mut entry = self.entry(requester, attr, ticket, FOREVER);
         cache.update_location(name, &entry).await;
         self.set_dentry_timeout(requester, name, &mut entry, ticket, false);
         if entry.valid.is_zero() {
@@ -272,7 +275,7 @@ impl Coherence {
             }
             return add(&Entry::omitted(attr));
         }
-        let mut entry = self.found_entry(requester, attr, ticket);
+        let mut entry = self.entry(requester, attr, ticket, FOREVER);
         self.set_dentry_timeout(requester, (parent, &name.name), &mut entry, ticket, true);
         if let Some(cache) = directory {
             cache.table.lock().note_readdirplus(node, parent, &name.name);

@@ -7,6 +7,7 @@ use super::attributes::{AttributeState, AttributeTimeout, CachedAttributes};
 use super::dentries::{DentryState, InodeDentries};
 use super::glock_history::{GlockHistory, Ticket};
 use super::pages::{CachedFile, PageState};
+use super::size::Watches;
 use super::timeouts::CacheTime;
 
 #[derive(Debug, Default)]
@@ -39,6 +40,7 @@ pub(super) struct CacheTable {
     pub(super) dentries: DentryState,
     pub(super) attributes: AttributeState,
     pub(super) pages: PageState,
+    pub(super) watches: Watches,
     pub(super) clock: Ticket,
     /// The latest loss of a glock among the inodes that have left the table. A new record starts from it.
     untracked_demotion: Ticket,

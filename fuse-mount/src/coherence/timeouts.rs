@@ -20,3 +20,6 @@ pub(super) const GRACE: Duration = Duration::from_secs(3);
 pub(super) const READ_MAX: Duration = Duration::from_secs(1);
 /// The longest time that a GETATTR yields to an invalidation, or a write to READs.
 pub(super) const YIELD_MAX: Duration = Duration::from_millis(50);
+/// How long a thread may take to leave the kernel after its reply. Beyond that, the daemon assumes that another call
+/// has the inode lock and waits for a peer, as unlink(2) can.
+pub(super) const CALL_MAX: Duration = Duration::from_secs(1);

@@ -1,10 +1,12 @@
 //! Handlers for attributes and symlink targets.
 
 use fs_core::error::FsError;
-use fs_core::types::attr::{Attr, SetAttr};
+use fs_core::types::attr::{Attr, NewTime, SetAttr};
 use fuse::{AttributeService, Attributes, Errno, FuseNodeId, Process, Requester};
 
 use super::Handlers;
+use crate::coherence::CallKind;
+use crate::coherence::kernel::PROBE_ATIME;
 
 impl AttributeService for Handlers {
     /// GETATTR.
@@ -21,15 +23,18 @@ impl AttributeService for Handlers {
         process: Process,
     ) -> Result<Attributes, Errno> {
         let _lock = self.coherence.hold_inode_lock(node);
-        let mut replacement = self.coherence.replace_attributes(requester, node);
+        if change.atime == Some(NewTime::At(PROBE_ATIME)) && change.mtime.is_none() {
+            return self.coherence.serve_applying_probe(requester, node, self.inode(node)?).await;
+        }
+        let replacement = match change.size_bytes {
+            Some(_) => self.coherence.begin_truncation(requester, node).await,
+            None => self.coherence.replace_attributes(requester, node, CallKind::Replace),
+        };
+        let changed = self.change_attributes(requester, node, change, process).await;
         if change.size_bytes.is_some() {
-            replacement.mark_truncation().await;
+            replacement.end_truncation(changed.ok().map(|attr| attr.size_bytes)).await;
         }
-        let attr = self.change_attributes(requester, node, change, process).await?;
-        if let Some(size) = change.size_bytes {
-            self.coherence.after_truncation(node, size).await;
-        }
-        Ok(replacement.into_attributes(requester, attr))
+        Ok(replacement.into_attributes(requester, changed?).await)
     }
 
     /// READLINK.
@@ -49,10 +54,7 @@ impl Handlers {
         let ino = self.inode(node)?;
         let mut change = *change;
         if self.coherence.is_kernel_truncation(node, &change, process).await? {
-            let attr = self.fs.getattr(ino).await?;
-            // Skip the truncation. The kernel keeps the size that it knows, and sends GETATTR when a process needs the
-            // current one.
-            return Ok(Attr { size_bytes: change.size_bytes.unwrap_or(attr.size_bytes), ..attr });
+            return Ok(self.fs.getattr(ino).await?);
         }
         change.counts_as = self.coherence.checked_owner(node);
         change.drop_privileges |= change.counts_as.is_some() && mutant!(MissTouch);
@@ -65,6 +67,9 @@ impl Handlers {
                         change.counts_as = Some(owner);
                     }
                 },
+                Err(FsError::SizeCached) => {
+                    self.coherence.prepare_truncation(node).await?;
+                }
                 changed => {
                     let attr = changed?;
                     if change.size_bytes.is_none() {

@@ -7,6 +7,7 @@ use fs_core::types::attr::{Attr, Caller, FileKind, OpenFlags, RenameMode};
 use fuse::{Entry, EntryService, Errno, FuseNodeId, LookupResult, NO_NAME, Opened, RenameFlags, Requester};
 
 use super::Handlers;
+use crate::coherence::CallKind;
 
 /// The type bits of a regular file, and all type bits.
 const S_IFREG: u32 = 0o100_000;
@@ -22,7 +23,7 @@ impl EntryService for Handlers {
         if let Some(reply) = self.coherence.forced_lookup_reply(requester, name) {
             return reply.map(LookupResult::Entry);
         }
-        let start @ (ticket, _) = self.coherence.begin_lookup().await;
+        let start @ (ticket, _) = self.coherence.begin_lookup(requester).await?;
         match self.fs.lookup(self.inode(parent)?, name).await {
             // This addresses the root by its inode number, which no file handle from the kernel does.
             Ok(attr) if name == b"." && attr.ino == self.fs.root() && parent != FuseNodeId::ROOT => {
@@ -133,12 +134,12 @@ impl EntryService for Handlers {
         name: &[u8],
         caller: Caller,
     ) -> Result<Entry, Errno> {
-        let replacement = self.coherence.replace_attributes(requester, node);
+        let replacement = self.coherence.replace_attributes(requester, node, CallKind::Replace);
         let change = self.coherence.begin_change(requester, [(parent, name)]);
         let linked = self.fs.link(self.inode(node)?, self.inode(parent)?, name, caller).await?;
         self.coherence.await_tail(node).await.inspect_err(|_| self.fs.forget(linked.ino, 1))?;
         change.succeeded();
-        Ok(replacement.into_entry(requester, linked))
+        Ok(replacement.into_entry(requester, linked).await)
     }
 
     /// UNLINK.
@@ -169,8 +170,15 @@ impl EntryService for Handlers {
         let from = self.inode(source.0)?;
         let to = self.inode(target.0)?;
         let change = self.coherence.begin_change(requester, [source, target]);
+        let moves =
+            [(source, target), (target, source)].into_iter().take(if mode == RenameMode::Exchange { 2 } else { 1 });
+        let moves: Vec<_> = moves.filter_map(|(old, new)| Some((self.coherence.directory_at(old)?, new))).collect();
         let (from, to) = (EntryLocation { dir: from, name: source.1 }, EntryLocation { dir: to, name: target.1 });
         self.fs.rename_entry(Rename { from, to, mode, whiteout, caller }).await?;
+        // The change stays open meanwhile, so that a peer's announcement does not wait for this node's directories.
+        for (directory, name) in moves {
+            self.coherence.announce_move(directory, name).await;
+        }
         change.renamed(mode == RenameMode::Exchange);
         Ok(())
     }
@@ -208,8 +216,8 @@ impl Handlers {
         };
         let opened = opened.inspect_err(|_| self.fs.forget(found.ino, 1))?;
         // The open may have truncated the file.
-        let replacement = self.coherence.replace_attributes(requester, FuseNodeId(found.ino.get()));
+        let replacement = self.coherence.replace_attributes(requester, FuseNodeId(found.ino.get()), CallKind::Reopen);
         let attr = self.fs.getattr(found.ino).await.unwrap_or(found);
-        Ok((replacement.into_entry(requester, attr), opened))
+        Ok((replacement.into_entry(requester, attr).await, opened))
     }
 }

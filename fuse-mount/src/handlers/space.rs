@@ -10,6 +10,7 @@ use fuse::{Errno, FuseNodeId, Interruption, Requester, SpaceService, StatfsReply
 
 use super::Handlers;
 use crate::bounded;
+use crate::coherence::CallKind;
 
 /// Limits one copy on a shared mount. The kernel accepts no new size while a copy extends a file, so stat(2) of that
 /// file waits for the end of the call.
@@ -58,8 +59,10 @@ impl SpaceService for Handlers {
     ) -> Result<(), Errno> {
         let should_continue = move || !interruption.is_final();
         let end = offset_bytes.saturating_add(len_bytes);
-        let _overwrite = self.coherence.begin_overwrite(requester, node, end, Some(offset_bytes..end)).await;
-        let done = self.fs.fallocate(self.inode(node)?, offset_bytes, len_bytes, how, caller, &should_continue).await;
+        let (ino, call) = (self.inode(node)?, (CallKind::Allocate, end));
+        let overwrite = self.coherence.begin_overwrite(requester, node, call, Some(offset_bytes..end)).await;
+        let done = self.fs.fallocate(ino, offset_bytes, len_bytes, how, caller, &should_continue).await;
+        overwrite.finish_by_reading(requester, ino, done.is_ok().then_some(end)).await;
         if done.is_err() {
             // The operation may have been partly done, but the kernel assumes that nothing has changed.
             self.coherence.invalidate_attributes(node);
@@ -82,10 +85,14 @@ impl SpaceService for Handlers {
         let _lock = self.coherence.hold_inode_lock(target.0);
         self.check_page_alignment(target, len_bytes).await?;
         let end = target.1.saturating_add(len_bytes);
-        let _overwrite = self.coherence.begin_overwrite(requester, target.0, end, Some(target.1..end)).await;
         let position = |(node, offset)| self.inode(node).map(|ino| FilePosition { ino, offset });
-        let should_continue = move || !interruption.is_final();
-        Ok(self.fs.copy_range(position(source)?, position(target)?, len_bytes, caller, &should_continue).await?)
+        let (from, to, call) = (position(source)?, position(target)?, (CallKind::Write, end));
+        let overwrite = self.coherence.begin_overwrite(requester, target.0, call, Some(target.1..end)).await;
+        let copied = self.fs.copy_range(from, to, len_bytes, caller, &move || !interruption.is_final()).await?;
+        if copied > 0 {
+            overwrite.finish(requester, target.1 + copied, target.1 + copied).await;
+        }
+        Ok(copied)
     }
 }
 

@@ -81,8 +81,7 @@ impl XattrService for Handlers {
         name: &[u8],
         process: Process,
     ) -> Result<(), Errno> {
-        if self.coherence.serves_probe(requester) {
-            // The daemon's probe makes this call only to take the inode lock.
+        if self.coherence.passes_inode_lock(requester, node) {
             return Err(Errno::OPNOTSUPP);
         }
         if name.starts_with(ACL_PREFIX) {

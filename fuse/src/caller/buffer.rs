@@ -87,17 +87,23 @@ fn intersect(buffers: &[Range<u64>], mut skip: u64, len: u64, mappings: &[Shared
 }
 
 impl DataRequest {
-    /// Returns the parts of this READ that go to shared, writable mappings of this mount. `None`: the thread has such
-    /// mappings but is not in a read call on the file, so the read is asynchronous.
-    pub fn destinations(self) -> Option<Vec<Destination>> {
+    /// Returns the parts of this READ that go to shared, writable mappings of this mount.
+    ///
+    /// # Errors
+    /// The thread has such mappings, of these files, but the read is asynchronous and its buffer unknown.
+    pub fn destinations(self) -> Result<Vec<Destination>, Vec<u64>> {
         let found = proc::Mapping::all(self.thread, self.fs).into_iter().filter(|it| it.can_store);
         let mappings =
             Vec::from_iter(found.map(|it| SharedMapping { addresses: it.addresses, ino: it.ino, offset: it.offset }));
+        // A splice reads into the kernel's own pages.
+        let splices = || system_call(self.thread)?.user_number().filter(|it| it.is_in_any_abi(SyscallKind::Splice));
         if mappings.is_empty() {
-            return Some(Vec::new());
+            return Ok(Vec::new());
         }
-        let (buffers, position) = self.current_buffers(SyscallKind::Read)?;
-        Some(intersect(&buffers, self.offset.checked_sub(position)?, self.len, &mappings))
+        let parts = self.current_buffers(SyscallKind::Read).and_then(|(buffers, position)| {
+            Some(intersect(&buffers, self.offset.checked_sub(position)?, self.len, &mappings))
+        });
+        parts.or_else(|| splices().map(|_| Vec::new())).ok_or_else(|| mappings.iter().map(|it| it.ino).collect())
     }
 
     /// Copies the data of this WRITE from the buffer of the thread's write call.

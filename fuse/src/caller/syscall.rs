@@ -29,7 +29,6 @@ pub(super) enum SyscallKind {
     /// Can truncate a file.
     Truncate,
     Rename,
-    Stat,
     /// Opens or unlinks, and returns no attributes.
     PathWalk,
     /// Writes back the filesystem, and discards errors.
@@ -61,7 +60,6 @@ const CALLS: &[(SyscallKind, Abi, &[c_long])] = &[
         Abi::Native,
         &[libc::SYS_truncate, libc::SYS_ftruncate, libc::SYS_openat, libc::SYS_openat2],
     ),
-    (SyscallKind::Stat, Abi::Native, &[libc::SYS_statx, libc::SYS_newfstatat]),
     // No call of a 32-bit program with one of these numbers returns attributes. That rules out rmdir(2) on x86-64.
     (SyscallKind::PathWalk, Abi::Native, &[libc::SYS_openat, libc::SYS_openat2, libc::SYS_unlinkat]),
     #[cfg(target_arch = "x86_64")]
@@ -166,10 +164,9 @@ impl SystemCall {
         self.number.map(|SyscallNumber(number)| SyscallNumber(number & !X32_BIT))
     }
 
-    /// Whether this is known to be a call that reads a file. A page fault shows the number -1.
-    pub(super) fn is_read(&self) -> bool {
-        let reads = |kind| matches!(kind, SyscallKind::Read(_) | SyscallKind::Splice);
-        self.user_number().is_some_and(|number| number.kinds(Abi::Native).chain(number.kinds(Abi::Compat)).any(reads))
+    /// Outside a call, the number is -1.
+    pub(super) fn is_fault(&self) -> bool {
+        matches!(self.number, Some(SyscallNumber(-1)))
     }
 
     /// Whether this is known to be a rename with `RENAME_EXCHANGE`.

@@ -57,14 +57,9 @@ pub fn is_in_exchange(thread: u32) -> bool {
     system_call(thread).is_some_and(|call| call.is_exchange())
 }
 
-/// Whether `thread` is known to sleep in a call that reads a file.
-pub fn is_in_read(thread: u32) -> bool {
-    system_call(thread).is_some_and(|call| call.is_read())
-}
-
-/// Whether `thread` is blocked in statx(2) or fstatat(2).
-pub fn is_in_stat(thread: u32) -> bool {
-    is_blocked_in(thread, SyscallKind::Stat)
+/// Whether `thread` is known to sleep outside any system call, and so in a page fault.
+pub fn is_in_fault(thread: u32) -> bool {
+    system_call(thread).is_some_and(|call| call.is_fault())
 }
 
 /// Whether `thread` is known to be in a call that needs attributes only for permission checks.
@@ -83,13 +78,8 @@ pub fn only_checks_permissions(thread: u32) -> bool {
 
 /// Whether `thread` is in sync(2), or in the fsconfig(2) by which the daemon evicts inodes. Both discard errors.
 pub fn is_in_sync(thread: u32) -> bool {
-    is_blocked_in(thread, SyscallKind::Sync)
-}
-
-/// Recognises only native calls, and does not wait for a running thread to sleep.
-fn is_blocked_in(thread: u32, kind: SyscallKind) -> bool {
     let number = SystemCall::of(thread).ok().flatten().and_then(|call| call.number);
-    number.is_some_and(|number| number.is(kind, Abi::Native))
+    number.is_some_and(|number| number.is(SyscallKind::Sync, Abi::Native))
 }
 
 #[cfg(test)]
@@ -107,14 +97,6 @@ mod tests {
         for number in [248, libc::SYS_io_uring_enter, 9999] {
             assert_eq!(is_write(&call(number)), None);
         }
-    }
-
-    #[test]
-    fn neither_a_page_fault_nor_a_write_counts_as_a_read() {
-        let is_read = |text: String| SystemCall::parse(&text).is_read();
-        let call = |number: libc::c_long| format!("{number} 0x3 0x0 0x0 0x0 0x0 0x0 0x7ffd 0x7f00");
-        assert!(is_read(call(libc::SYS_pread64)) && is_read(call(libc::SYS_sendfile)));
-        assert!(!is_read(call(libc::SYS_write)) && !is_read("-1 0x7ffd 0x7f00".to_owned()));
     }
 
     #[test]

@@ -1,6 +1,6 @@
 //! Reads requests from a descriptor of `/dev/fuse`, and writes replies to it.
 
-// Safe Rust can express neither a read into uninitialized memory nor the ioctl of /dev/fuse.
+// Safe Rust can express neither a read into uninitialized memory, an unreadable buffer nor the ioctl of /dev/fuse.
 #![allow(unsafe_code)]
 
 use std::io::{self, IoSlice};
@@ -120,6 +120,21 @@ impl FuseChannel {
         // One call is one message: the kernel accepts all of it or none.
         rustix::io::writev(&self.fuse, used)?;
         Ok(())
+    }
+
+    /// Sends a notification whose `body` is followed by `len` bytes at the null address. The kernel handles the body,
+    /// and fails with EFAULT when it needs those bytes.
+    pub(super) fn send_unreadable(&self, kind: i32, body: &[u8], len: u32) -> io::Result<()> {
+        let total = u32::try_from(size_of::<OutHeader>() + body.len()).ok().and_then(|head| head.checked_add(len));
+        let header = OutHeader { len: total.ok_or(io::ErrorKind::InvalidInput)?, error: kind, unique: 0 };
+        let mut head = [header.as_bytes(), body].concat();
+        let parts = [
+            libc::iovec { iov_base: head.as_mut_ptr().cast(), iov_len: head.len() },
+            libc::iovec { iov_base: std::ptr::null_mut(), iov_len: len as usize },
+        ];
+        // SAFETY: the kernel only reads the buffers, and checks their addresses. `head` outlives the call.
+        let written = unsafe { libc::writev(self.fuse.as_raw_fd(), parts.as_ptr(), 2) };
+        if written < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
     }
 }
 

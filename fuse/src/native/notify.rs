@@ -15,11 +15,13 @@ use std::sync::{Arc, Weak};
 use parking_lot::Mutex;
 use rustix::event::{PollFd, PollFlags, Timespec};
 use support::features;
-use zerocopy::IntoBytes;
+use zerocopy::{FromBytes, IntoBytes};
 
 use super::super::{FuseNodeId, FuseProtocol};
 use super::abi::flags::notify;
-use super::abi::replies::{NotifyInvalEntryOut, NotifyInvalInodeOut, NotifyPruneOut, NotifyRetrieveOut};
+use super::abi::replies::{
+    NotifyInvalEntryOut, NotifyInvalInodeOut, NotifyPruneOut, NotifyRetrieveOut, NotifyStoreOut,
+};
 use super::channel::FuseChannel;
 use super::intercept::Interceptor;
 use super::late_writes::LateWrites;
@@ -151,14 +153,14 @@ impl Notifier {
     fn send_locking(&self, kind: i32, parts: &[&[u8]]) -> io::Result<()> {
         self.counted(|| match proxy::call(CallKind::Notification, &[&[kind.as_bytes()], parts].concat()) {
             Some(sent) => sent.map(drop),
-            None => self.channel.send(NO_REQUEST, kind, parts),
+            None => deliver(&self.channel, kind, &parts.concat()),
         })
     }
 
     /// The proxy's side of a notification.
     pub fn execute(fuse: OwnedFd, request: &[u8]) -> io::Result<()> {
         let (kind, body) = request.split_first_chunk().ok_or(io::ErrorKind::InvalidData)?;
-        FuseChannel::new(fuse).send(NO_REQUEST, i32::from_ne_bytes(*kind), &[body])
+        deliver(&FuseChannel::new(fuse), i32::from_ne_bytes(*kind), body)
     }
 
     fn counted(&self, send: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
@@ -177,6 +179,19 @@ impl Notifier {
         let off = number(offset_bytes)?;
         let len = number(len_bytes)?;
         self.send_locking(notify::INVAL_INODE, &[NotifyInvalInodeOut { ino: self.id_of(node)?, off, len }.as_bytes()])
+    }
+
+    /// Raises `i_size` to the end of `range`, and changes no data. It then waits for the lock of the range's first
+    /// page.
+    ///
+    /// ENOENT: the kernel does not have the inode.
+    pub fn raise_size(&self, node: FuseNodeId, range: Range<u64>) -> io::Result<()> {
+        let size = u32::try_from(range.end - range.start).map_err(|_| io::ErrorKind::InvalidInput)?;
+        let message = NotifyStoreOut { nodeid: self.id_of(node)?, offset: range.start, size, padding: 0 };
+        match self.send_locking(notify::STORE, &[message.as_bytes()]) {
+            Err(error) if error.raw_os_error() == Some(libc::EFAULT) => Ok(()),
+            sent => sent,
+        }
     }
 
     /// Whether an invalidation can return before its writeback has arrived.
@@ -274,6 +289,14 @@ impl Notifier {
         let message = NotifyPruneOut { count, padding: 0, spare: 0 };
         let numbers: Vec<u64> = nodes.iter().map(|node| self.id_of(*node).unwrap_or(0)).collect();
         self.send_locking(notify::PRUNE, &[message.as_bytes(), numbers.as_bytes()])
+    }
+}
+
+/// Writes a notification to the kernel. The data of a STORE is unreadable.
+fn deliver(channel: &FuseChannel, kind: i32, body: &[u8]) -> io::Result<()> {
+    match NotifyStoreOut::read_from_bytes(body) {
+        Ok(store) if kind == notify::STORE => channel.send_unreadable(kind, body, store.size),
+        _ => channel.send(NO_REQUEST, kind, &[body]),
     }
 }
 

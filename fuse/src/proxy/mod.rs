@@ -119,11 +119,13 @@ pub fn keeper() -> Option<u32> {
     Some(KEEPER.load(Ordering::Relaxed)).filter(|pid| *pid != 0)
 }
 
+pub(crate) fn is_worker(thread: u32) -> bool {
+    BUSY_WORKERS.lock().contains(&thread)
+}
+
 /// Whether a request of `thread` comes from this daemon: from a worker or the keeper, or from one of its threads.
 pub fn is_own(thread: u32) -> bool {
-    keeper() == Some(thread)
-        || BUSY_WORKERS.lock().contains(&thread)
-        || proc::path("self", &format!("task/{thread}")).exists()
+    keeper() == Some(thread) || is_worker(thread) || proc::path("self", &format!("task/{thread}")).exists()
 }
 
 /// Has a worker execute `request`, and returns its result. `None`: no proxy is enabled, or none works. Blocks, but a

@@ -18,9 +18,9 @@ use futures_util::future::{BoxFuture, join_all};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
 
-use super::ClusterHandle;
 use super::locks::{ClusterLocks, WARN_INTERVAL, writer};
 use super::member::{Member, WeakMember};
+use super::{ClusterHandle, Frontend};
 use crate::engine::frame::{CALL, REPLY};
 
 /// The most calls of peers that wait for the filesystem. Further ones get an empty reply.
@@ -28,6 +28,8 @@ const QUEUED_MAX: usize = 128;
 
 /// The first byte of an inquiry. No call of the filesystem starts with it.
 const INQUIRY: u8 = 255;
+/// The first byte of a call between frontends. The filesystem of the previous release refuses it as unknown.
+pub const FRONTEND_CALL: u8 = 31;
 
 type InquiryHandler = Arc<dyn Fn(&[u8]) -> Vec<u8> + Send + Sync>;
 
@@ -100,7 +102,13 @@ fn exists(session: Session, member: &Member) -> bool {
 
 impl Calls {
     /// Handles a call or a reply from the peer `from`.
-    pub(super) fn receive(&self, member: &Member, own: dlm::NodeId, from: dlm::NodeId, message: &[u8]) {
+    pub(super) fn receive(
+        &self,
+        member: &Member,
+        frontend: &dyn Frontend,
+        (own, from): (dlm::NodeId, dlm::NodeId),
+        message: &[u8],
+    ) {
         let Some((&kind, rest)) = message.split_last() else { return };
         let Some((bytes, tag)) = rest.split_last_chunk() else { return };
         let (session, tag) = (Session::new(writer_of(own), writer_of(from)), u64::from_le_bytes(*tag));
@@ -114,6 +122,10 @@ impl Calls {
             return;
         }
         let call = PeerCall { member: member.downgrade(), session, tag, request: bytes.to_vec() };
+        if bytes.first() == Some(&FRONTEND_CALL) {
+            drop(state);
+            return frontend.on_call(Box::new(call));
+        }
         if bytes.first() == Some(&INQUIRY) {
             drop(state);
             let Some(handler) = self.inquiry_handler.get().cloned() else { return call.reply(&[]) };

@@ -37,7 +37,7 @@ impl Client for Core {
     }
 
     fn on_call(&self, member: &Member, own: dlm::NodeId, from: dlm::NodeId, message: &[u8]) {
-        self.locks.calls.receive(member, own, from, message);
+        self.locks.calls.receive(member, &*self.frontend, (own, from), message);
     }
 
     fn handle_event(&self, member: &Member, event: Output) {
@@ -197,7 +197,7 @@ impl Core {
                     .cluster_handle
                     .set(WeakClusterHandle { member: member.downgrade(), core: self.this.clone() })
                     .ok();
-                self.frontend.on_joined(member, &self.gate);
+                self.frontend.on_joined(member, &self.gate, Arc::downgrade(&self.locks) as _);
             }
             Action::SetWriter(_) if mutant!(ResumeKeepsWriter) => {}
             Action::SetWriter(node) => match self.fs() {

@@ -1,11 +1,12 @@
 //! The interface through which a node reaches its frontend: the kernel's caches and the file locks of programs.
 
 use std::ops::Range;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use cluster::epoch::Epoch;
 use cluster::id::NodeId;
 use control::FileLock;
+use fs_core::glock::calls::{CallChannel, IncomingCall};
 use fs_core::glock::service::{CacheInvalidation, Done, NoInvalidation};
 
 use super::member::Member;
@@ -15,7 +16,12 @@ use super::{Durable, Gate};
 /// omitting it could lose data, or leave stale data or void locks in use.
 pub trait Frontend: Send + Sync + 'static {
     /// The node has become a member. Called once, before any lock is requested.
-    fn on_joined(&self, _member: &Member, _lease: &Arc<Gate>) {}
+    fn on_joined(&self, _member: &Member, _lease: &Arc<Gate>, _calls: Weak<dyn CallChannel>) {}
+    /// Serves a call that begins with [`FRONTEND_CALL`](super::FRONTEND_CALL), also while the node is mounting. Must
+    /// not block.
+    fn on_call(&self, call: Box<dyn IncomingCall>) {
+        call.reply(&[]);
+    }
     /// The node has entered an epoch. No lock that the epoch's new victims held has been granted to it yet.
     /// `predecessor` is the incarnation whose locks this node has kept by resuming.
     fn on_epoch(&self, _epoch: &Epoch, _predecessor: Option<NodeId>) {}
@@ -35,6 +41,16 @@ pub trait Frontend: Send + Sync + 'static {
     fn cache_pages(&self, inode: u64, range_bytes: Range<u64>);
     /// Whether the frontend may have cached pages of an inode.
     fn has_cached_pages(&self, inode: u64) -> bool;
+    /// See [`KernelCaches::permits_resize`](fs_core::glock::service::KernelCaches::permits_resize).
+    fn permits_resize(&self, inode: u64, old_bytes: u64, new_bytes: u64) -> bool;
+    /// See [`KernelCaches::lower_size`](fs_core::glock::service::KernelCaches::lower_size).
+    fn lower_size(&self, _inode: u64, _size_bytes: u64) -> Done<'_> {
+        Box::pin(std::future::ready(()))
+    }
+    /// See [`KernelCaches::expect_open`](fs_core::glock::service::KernelCaches::expect_open).
+    fn expect_open(&self, _inode: u64) -> Done<'_> {
+        Box::pin(std::future::ready(()))
+    }
     /// A peer wants to deallocate an inode. The frontend should drop its unused references to it.
     fn prune(&self, _inode: u64) {}
     /// Begins to invalidate the caches that an inode's glock covers. With `keeps_shared`, those that shared mode allows
@@ -96,6 +112,9 @@ impl Frontend for NoFrontend {
     fn cache_pages(&self, _inode: u64, _range_bytes: Range<u64>) {}
     fn has_cached_pages(&self, _inode: u64) -> bool {
         false
+    }
+    fn permits_resize(&self, _inode: u64, _old_bytes: u64, _new_bytes: u64) -> bool {
+        true
     }
     fn demote(&self, _inode: u64, _keeps_shared: bool) -> Box<dyn CacheInvalidation + '_> {
         Box::new(NoInvalidation)

@@ -42,7 +42,7 @@ pub(super) const WARN_INTERVAL: Duration = Duration::from_secs(10);
 const CANCEL_MAX: Duration = Duration::from_secs(1);
 
 /// The ID by which log headers name a node.
-pub(super) fn writer(node: cluster::id::NodeId) -> Writer {
+pub fn writer(node: cluster::id::NodeId) -> Writer {
     Writer { slot: u32::from(node.slot.0), generation: node.generation.0 }
 }
 
@@ -476,6 +476,18 @@ impl KernelCaches for ClusterLocks {
 
     fn has_cached_pages(&self, name: Name) -> bool {
         name.kind == Kind::Inode && self.frontend.has_cached_pages(name.number)
+    }
+
+    fn permits_resize(&self, name: Name, old_bytes: u64, new_bytes: u64) -> bool {
+        self.frontend.permits_resize(name.number, old_bytes, new_bytes)
+    }
+
+    fn lower_size(&self, name: Name, size_bytes: u64) -> Done<'_> {
+        self.frontend.lower_size(name.number, size_bytes)
+    }
+
+    fn expect_open(&self, name: Name) -> Done<'_> {
+        self.frontend.expect_open(name.number)
     }
 
     fn begin_invalidation(&self, name: Name, keep: Mode) -> Box<dyn CacheInvalidation + '_> {

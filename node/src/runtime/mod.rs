@@ -50,12 +50,14 @@ use futures_util::future::BoxFuture;
 use tokio::sync::watch;
 
 pub(crate) use admission::JoinError;
+pub use calls::FRONTEND_CALL;
 pub use durable::Durable;
 pub use frontend::Frontend;
 use frontend::NoFrontend;
 pub use gate::Gate;
 use lifecycle::{LifecycleEvent, NodeLifecycle, Phase, StopCause};
 use locks::ClusterLocks;
+pub use locks::writer;
 use member::{Member, Settings};
 pub use nodes::ClusterHandle;
 use platform::{Clock, Platform};

@@ -8,6 +8,7 @@ use std::sync::{Arc, OnceLock, Weak};
 use cluster::id::{Span, Tick};
 use fs_core::error::FsError;
 use fs_core::fs::Fs;
+use fs_core::glock::calls::CallChannel;
 use fs_core::glock::service::{CacheInvalidation, Done};
 use fs_core::ops::data::PageUse;
 use fs_core::types::addr::InodeNo;
@@ -284,7 +285,11 @@ impl Frontend for Cache {
 
     fn end_file_locks(&self) {}
 
-    fn on_joined(&self, member: &Member, lease: &Arc<Gate>) {
+    fn permits_resize(&self, _: u64, _: u64, _: u64) -> bool {
+        true
+    }
+
+    fn on_joined(&self, member: &Member, lease: &Arc<Gate>, _: Weak<dyn CallChannel>) {
         self.shared.lease.set(Arc::clone(lease)).ok();
         self.lvb_locks.get_or_init(|| LvbLocks::new(Arc::clone(&self.shared.process.sim), member));
     }

@@ -29,6 +29,20 @@ struct Arguments {
     /// Run only the seeds whose setup, as it is printed, contains all of these words
     #[arg(long, requires = "fuse", value_delimiter = ',')]
     only: Vec<String>,
+    /// Run the scripts whose name and kernel contain this text, such as "Follow on Current", in place of seeds
+    #[arg(long, requires = "fuse")]
+    script: Option<String>,
+}
+
+fn run_scripts(text: &str, mutants: &str) -> ExitCode {
+    let mut status = ExitCode::SUCCESS;
+    for (name, script, generation) in fuse::named_scripts().filter(|(name, ..)| name.contains(text)) {
+        if let Err(violation) = fuse::check_script(script, generation, mutants) {
+            println!("{name}: {violation}");
+            status = ExitCode::FAILURE;
+        }
+    }
+    status
 }
 
 fn write_step(writer: &mut Writer<'_>) -> std::fmt::Result {
@@ -37,7 +51,7 @@ fn write_step(writer: &mut Writer<'_>) -> std::fmt::Result {
 }
 
 fn main() -> ExitCode {
-    let Arguments { seconds, seed: first, fuse, crowded, mutant, only } = Arguments::parse();
+    let Arguments { seconds, seed: first, fuse, crowded, mutant, only, script } = Arguments::parse();
     if !fuse {
         lunfs_sim::prepare();
         mutant::enable(&mutant);
@@ -46,6 +60,9 @@ fn main() -> ExitCode {
         let filter = EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new("info"));
         let timer: fn(&mut Writer<'_>) -> std::fmt::Result = write_step;
         tracing_subscriber::fmt().with_env_filter(filter).with_timer(timer).with_target(false).with_ansi(false).init();
+    }
+    if let Some(text) = script {
+        return run_scripts(&text, &mutant);
     }
     let (started, limit) = (Instant::now(), Duration::from_secs(seconds.unwrap_or(0)));
     let (mut counts, mut seeds, mut violations) = (Counts::default(), 0, 0);

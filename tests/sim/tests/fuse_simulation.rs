@@ -1,6 +1,6 @@
 //! The simulation of whole mounts, for `LUNFS_FUSE_SEEDS` consecutive seeds from `LUNFS_FUSE_SEED`.
 
-use lunfs_sim::fuse::{Focus, Generation, Script, check_script, check_traces, run, setup};
+use lunfs_sim::fuse::{Focus, GENERATIONS, Generation, Script, check_script, check_traces, run, setup};
 use lunfs_sim::{Counts, Scenario};
 use parking_lot::Mutex;
 use test_kit::seeds::{self, first_failure};
@@ -31,17 +31,14 @@ fn a_shipped_lookup_does_not_overtake_the_kernel_of_its_server() {
     }
 }
 
-/// Either guard alone prevents the deadlock of a READ's probe with an unlink in the root.
+/// The two guards prevent the deadlock of a READ's probe with an unlink in the root.
 #[test]
 fn nodes_that_replace_the_same_files_make_progress() {
     let is_suitable = |seed: &u64| (setup(*seed).focus, setup(*seed).scenario) == (Focus::Churn, Scenario::Steady);
     let hangs =
         |seed: &u64| run(*seed, "ProbeLocksRoot,AwaitOverdueRead").violation.is_some_and(|it| it.contains("hang"));
-    // Seed 84 also meets the open race of `Script::ReadBesideAppliedResize`.
-    let seed = (85..).filter(is_suitable).take(20).find(hangs).expect("no run reaches the deadlock");
-    for mutants in ["", "ProbeLocksRoot"] {
-        assert_eq!(run(seed, mutants).violation, None, "seed {seed} with [{mutants}]");
-    }
+    let seed = (1..).filter(is_suitable).take(20).find(hangs).expect("no run reaches the deadlock");
+    assert_eq!(run(seed, "").violation, None, "seed {seed}");
 }
 
 #[test]
@@ -83,8 +80,8 @@ fn scripted_races_detect_their_mutant_on_each_affected_kernel() {
         (Script::Move, "MoveOutdatedDentry", None),
         (Script::Kill, "GuardianKeepsAttributes", None),
         (Script::Chmod, "SkipAccessBarrier", None),
-        (Script::Truncation, "TrustZeroedWrite", OLD),
-        (Script::Append, "KeepStaleTail", None),
+        (Script::Extension, "TrustZeroedWrite", OLD),
+        (Script::UnannouncedAppend, "ReadBeyondSize", None),
         (Script::Replace, "ForgetOldName", None),
         (Script::RenameAcrossDaemons, "IgnoreOldName", None),
         (Script::RenameIdleFile, "TrustIdleName", None),
@@ -92,20 +89,28 @@ fn scripted_races_detect_their_mutant_on_each_affected_kernel() {
         (Script::LinkedToken, "TrustSecondLink", None),
         (Script::ZeroesBesideSlowProbes, "CacheReadWrite,ExposeAfterSlowProbe", None),
         (Script::Rollback, "KeepOwnMark", None),
-        (Script::Gap, "KeepStaleTail", None),
-        (Script::GapBesideResize, "TrustExposedPages", None),
+        (Script::GapBesideWrite, "IgnoreGap", OLD),
+        (Script::GapBesideWrite, "TrustExposedPages", OLD),
+        (Script::Follow, "SkipRaise", None),
+        (Script::Follow, "SkipLowering", None),
+        (Script::Follow, "DemoteWithoutWatch", None),
+        (Script::Follow, "OpenWithoutWatch", NEW),
+        (Script::FollowAcrossPeerRestart, "SkipEarlierWatches", None),
+        (Script::FollowAcrossLostAppend, "KeepSizeAfterFailure", None),
+        (Script::TwoTruncations, "SkipStandIn", None),
+        (Script::WriteBesideTruncation, "LowerWithoutHold", None),
+        (Script::SplitAppend, "DemoteWithinCall", None),
+        (Script::AppendBesideChmod, "RaiseBesideReplacement", None),
+        (Script::HeldPage, "DropHeldPage", None),
+        (Script::HeldPageBesideStat, "ResizeInReport", None),
+        (Script::HeldPageBesideStat, "DropPagesForMtime", None),
+        (Script::ReadBesideExtension, "SkipShortRead", None),
+        (Script::DirectReadBesideWrite, "AwaitServedWrite", OLD),
         (Script::LateExtension, "CacheReadWrite,KeepExtendedPage", None),
         (Script::ExtensionOfInheritedPage, "CacheReadWrite,LoseInheritedPage", None),
         (Script::SplicedZeroes, "CacheReadWrite,KeepZeroings", None),
-        (Script::SpliceBesideTruncation, "CacheReadWrite,TrustUnsettledZeroes", None),
+        (Script::SpliceBesideTruncation, "LowerBesideWrite", OLD),
         (Script::SpliceBesideWriteback, "CacheReadWrite,TrustUnsettledZeroes", None),
-        (Script::RepeatedSplice, "CacheReadWrite,ForgetShrinkers", None),
-        (Script::FaultBesideResize, "FailReadBesideResize", None),
-        (Script::ReadBesideExtension, "ReadZeroesBesideResize", None),
-        (Script::ReadBesideWaitingResize, "InvalidateWithdrawnPages", None),
-        (Script::ReadBesideAppliedResize, "ReadZeroesBesideResize", None),
-        (Script::AppendBesideRefresh, "GrowDuringRefresh", None),
-        (Script::RefreshBesideLookup, "ResizeInLookup", None),
         (Script::FreezeBesideStore, "WriteAtFreezeBarrier", OLD),
         (Script::FreezeBesideRefill, "RefillFrozenFile", OLD),
         (Script::UnlinkBesideProbe, "ProbeLocksRoot", None),
@@ -128,11 +133,11 @@ fn scripted_races_detect_their_mutant_on_each_affected_kernel() {
 fn cached_read_write_descriptors_lose_no_data_on_current_kernels() {
     for script in [Script::Truncation, Script::Extension] {
         assert_eq!(check_script(script, Generation::Current, "CacheReadWrite"), Ok(()));
-        let broken = check_script(script, Generation::Current, "CacheReadWrite,TrustZeroedWrite");
-        assert_eq!(broken, Err("the rule is broken".into()));
     }
+    let broken = check_script(Script::Extension, Generation::Current, "CacheReadWrite,TrustZeroedWrite");
+    assert_eq!(broken, Err("the rule is broken".into()));
     let splices = [Script::SplicedZeroes, Script::SpliceBesideTruncation, Script::SpliceBesideWriteback];
-    for script in splices.into_iter().chain([Script::RepeatedSplice, Script::ExtensionOfInheritedPage]) {
+    for script in splices.into_iter().chain([Script::ExtensionOfInheritedPage]) {
         assert_eq!(check_script(script, Generation::Current, "CacheReadWrite"), Ok(()), "{script:?}");
     }
     let is_suitable = |seed: &u64| {
@@ -146,5 +151,3 @@ fn cached_read_write_descriptors_lose_no_data_on_current_kernels() {
 
 pub(crate) const OLD: Option<Generation> = Some(Generation::WriteThrough);
 pub(crate) const NEW: Option<Generation> = Some(Generation::Current);
-pub(crate) const GENERATIONS: [Generation; 3] =
-    [Generation::WriteThrough, Generation::LateWriteback, Generation::Current];

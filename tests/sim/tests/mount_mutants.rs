@@ -4,10 +4,10 @@ use std::cell::RefCell;
 use std::panic::catch_unwind;
 
 use lunfs_sim::Scenario;
-use lunfs_sim::fuse::{self, Focus, Generation, Race, Script, check_script, setup};
+use lunfs_sim::fuse::{self, Focus, Generation, Race, Script, check_script, named_scripts, setup};
 use test_kit::witnesses::{Detector, seed_of};
 
-use crate::fuse_simulation::{GENERATIONS, NEW, OLD};
+use crate::fuse_simulation::{NEW, OLD};
 
 const SEEDS_MAX: usize = 300;
 const DETECTOR: Detector = Detector { candidates: |mutant| [scripts(), seeds(mutant)].concat(), run };
@@ -41,8 +41,6 @@ const MUTANTS: &[Mutant] = &[
     ("ExemptPathWalk", Focus::Names, None),
     ("IgnoreOldName", Focus::Race(Race::Rename), None),
     ("SkipUnappliedChange", Focus::Race(Race::Unlink), None),
-    ("SkipLockBarrier", Focus::Race(Race::Lock), None),
-    ("KeepStaleTail", Focus::Race(Race::Tail), NEW),
     ("SkipHeldWriteback", Focus::Race(Race::Resize), OLD),
 ];
 
@@ -66,10 +64,6 @@ fn seeds(mutant: &str) -> Vec<String> {
         setup.scenario == scenario && setup.focus == *focus && has_kernels
     };
     (1..).filter(is_suitable).take(SEEDS_MAX).map(|seed| format!("seed {seed}")).collect()
-}
-
-fn named_scripts() -> impl Iterator<Item = (String, Script, Generation)> {
-    Script::ALL.iter().flat_map(|script| GENERATIONS.map(|it| (format!("script {script:?} on {it:?}"), *script, it)))
 }
 
 pub(crate) fn scripts() -> Vec<String> {

@@ -8,20 +8,20 @@ use crate::fs::Fs;
 use crate::glock::interrupt::set_uninterruptible;
 use crate::glock::service::{Mode, Name};
 use crate::ops::create::NewInode;
+use crate::ops::data::Written;
 use crate::ops::glimpse;
 use crate::ops::handle::{self, Orphan};
 use crate::ops::rename::Rename;
 use crate::types::{Attr, Caller, InodeNo, RenameMode, WriteFlags};
 
 impl Fs {
-    /// Returns the number of bytes written.
     pub(in crate::fs) async fn ship_write(
         &self,
         ino: InodeNo,
         (offset, data): (u64, &[u8]),
         flags: WriteFlags,
         caller: Caller,
-    ) -> Result<Option<u32>, FsError> {
+    ) -> Result<Option<Written>, FsError> {
         let is_small = (1..=DATA_BYTES_MAX).contains(&data.len()) && offset <= i64::MAX.unsigned_abs();
         let is_deferred = self.volume.glocks.has(Name::deferred(ino), Mode::Shared);
         if !is_small || is_deferred && inherited_call().is_none() {
@@ -32,11 +32,14 @@ impl Fs {
             self.count_change(&[ino], Some(ino));
         }
         let change = Change::Write { offset: (!flags.append).then_some(offset), data };
-        if self.ship(ino, change, caller).await?.is_none() {
-            return Ok(None);
-        }
+        let Some(Shipped { outcome, .. }) = self.ship(ino, change, caller).await? else { return Ok(None) };
         self.volume.disk.meter.file_written(data.len());
-        Ok(u32::try_from(data.len()).ok())
+        let size_bytes = match outcome.formal {
+            // A receipt has no size, nor has the reply of the previous release.
+            0 if flags.append => self.getattr(ino).await.map_err(after_change)?.size_bytes,
+            size => size.max(if flags.append { 0 } else { offset + data.len() as u64 }),
+        };
+        Ok(u32::try_from(data.len()).ok().map(|len| Written { len, size_bytes }))
     }
 
     /// Creates a regular file, and takes a reference to it. Its glock stays with the server.

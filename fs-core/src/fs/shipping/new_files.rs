@@ -6,6 +6,7 @@
 
 use std::collections::BTreeMap;
 
+use futures_util::future::join;
 use parking_lot::Mutex;
 
 use super::wire::{Reply, Request};
@@ -13,6 +14,7 @@ use crate::error::FsError;
 use crate::format::receipt::CallId;
 use crate::fs::Fs;
 use crate::glock::calls::IncomingCall;
+use crate::glock::interrupt::unless_interrupted;
 use crate::glock::service::Name;
 use crate::ops::glimpse;
 use crate::types::InodeNo;
@@ -64,9 +66,10 @@ impl Fs {
             }
             _ => return Ok(Reply::Refused),
         };
-        if !mutant!(CreatedWithoutIopen) {
-            glimpse::pin(&self.volume, ino).await?;
-        }
+        let pin = async { if mutant!(CreatedWithoutIopen) { Ok(()) } else { glimpse::pin(&self.volume, ino).await } };
+        let expect_open = self.volume.glocks.service.kernel_caches().expect_open(Name::inode(ino));
+        let (pinned, expected) = join(pin, unless_interrupted(expect_open)).await;
+        pinned.and(expected)?;
         Ok(Reply::Exists)
     }
 

@@ -34,6 +34,17 @@ const CALLS_MAX: usize = 64;
 /// meanwhile. It must outlast a demotion on a saturated disk, or the refused requesters move the glock even more often.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// The result of a peer's change.
+enum Applied<'a> {
+    /// The reply carries the size in the place of a formal number, so that the requester can pass it to the kernels.
+    Written {
+        size_bytes: u64,
+    },
+    /// The new file, with its reference.
+    Created(Attr, RefGuard<'a>),
+    Other,
+}
+
 impl Fs {
     /// Serves calls until it is dropped.
     pub(in crate::fs) async fn serve_calls(&self) {
@@ -256,13 +267,17 @@ impl Fs {
         };
         self.handle_error(&result);
         let Some(&transaction) = served.transaction.get() else { return Reply::Unknown };
+        let done = match result {
+            Ok(Applied::Written { size_bytes }) => Outcome { formal: size_bytes, ..*outcome },
+            _ => *outcome,
+        };
         let pinned_file = async {
-            let (attr, _held) = result.ok().flatten()?;
+            let Ok(Applied::Created(attr, _held)) = result else { return None };
             self.has_requester_pinned(&**call, attr.ino, id).await.then_some(attr)
         };
         match join(self.commit_served(transaction), pinned_file).await {
             (false, _) => Reply::Unknown,
-            (true, None) => Reply::Done(*outcome),
+            (true, None) => Reply::Done(done),
             (true, Some(attr)) => {
                 Reply::Created { outcome: *outcome, stat: glimpse::encode_attr(outcome.formal, &attr) }
             }
@@ -278,23 +293,18 @@ impl Fs {
         committed.is_ok()
     }
 
-    /// Returns the new file of a create, with its reference.
-    async fn run_shipped(
-        &self,
-        ino: InodeNo,
-        change: Change<'_>,
-        caller: Caller,
-    ) -> Result<Option<(Attr, RefGuard<'_>)>, FsError> {
+    async fn run_shipped(&self, ino: InodeNo, change: Change<'_>, caller: Caller) -> Result<Applied<'_>, FsError> {
         let volume = &self.volume;
         match change {
             Change::Write { offset, data } => {
                 let flags = WriteFlags { append: offset.is_none(), ..WriteFlags::default() };
                 let request = WriteRequest { ino, flags, caller, is_cached: false };
-                ops::data::write(volume, request, offset.unwrap_or(0), data).await?;
+                let written = ops::data::write(volume, request, offset.unwrap_or(0), data).await?;
+                return Ok(Applied::Written { size_bytes: written.size_bytes });
             }
             Change::Create { name, permissions } => {
                 let attr = ops::create::create(volume, ino, name, NewInode::file(permissions, caller)).await?;
-                return Ok(Some((attr, volume.refs.adopt(attr.ino))));
+                return Ok(Applied::Created(attr, volume.refs.adopt(attr.ino)));
             }
             Change::Unlink { name } => ops::unlink::unlink(volume, ino, name).await?,
             Change::Rename { from, name, new_name, replaces, .. } => {
@@ -303,7 +313,7 @@ impl Fs {
                 ops::rename::rename(volume, Rename { from, to, mode, whiteout: false, caller }).await?;
             }
         }
-        Ok(None)
+        Ok(Applied::Other)
     }
 
     /// The reply to a change that has had no effect. The directory entries that have made it fail are durable first.

@@ -197,7 +197,7 @@ impl Display for Reply {
     }
 }
 
-/// The types 32 to 63, and from 96 on, are those of `tree_copy`.
+/// The types 32 to 63, and from 96 on, are those of `tree_copy`. Type 31 is the frontend's.
 mod kind {
     pub(super) const OFFER: u8 = 1;
     pub(super) const RECEIPT: u8 = 2;

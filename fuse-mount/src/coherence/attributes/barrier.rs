@@ -1,17 +1,15 @@
-//! The attribute barrier: delays a request until the kernel has an inode's current size, mode and owner.
+//! The attribute barrier: delays a request until the kernel has an inode's current mode and owner, and no excess size.
 //!
-//! lseek, sendfile, splice, copy_file_range, AIO and page faults use the kernel's `i_size`, and permission checks use
-//! its mode and owner. The kernel may discard the reply that carries new values, and keep the old ones. The barrier
-//! therefore delays a file lock grant, an OPEN or a GETATTR until a *probe*, a statx(2) by the daemon on its own mount,
-//! has seen current values. A probe fails if the kernel has discarded the reply to it. The barrier costs nothing while
-//! `CachedAttributes` proves that the kernel's values are current.
+//! Permission checks use the kernel's mode and owner. The kernel may discard the reply that carries new values, and
+//! keep the old ones. The barrier therefore delays a file lock grant, an OPEN or a GETATTR until a *probe*, a statx(2)
+//! by the daemon on its own mount, has seen current values. A probe fails if the kernel has discarded the reply to it.
+//! The barrier costs nothing while `CachedAttributes` proves that the kernel's values are current.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use fs_core::types::addr::InodeNo;
 use fuse::{Errno, FuseNodeId, LockKind, Requester};
-use futures_util::TryFutureExt;
 
 use super::cached::AttributeBarrier;
 use crate::bounded;
@@ -67,14 +65,13 @@ impl KernelCache {
             return Ok(());
         }
         tracing::debug!(inode = node.0, reason = "size, mode or owner may be stale", "attribute barrier waits");
-        if let Some(update) = self.with_attributes(node, |cached| cached.size.take_overdue(self.now())).flatten() {
-            // This probe waits for the inode lock, which the requester may hold, so it runs in the background.
+        if self.size_matches(node, |size| size.replacement().is_some()) {
+            // This waits for the inode lock, which the requester may hold, so it runs in the background.
             let cache = Arc::clone(self);
-            self.clock.spawn(async move {
-                if cache.probe(Requester::none(), node, Action::PassInodeLock).await.is_ok() {
-                    cache.with_attributes(node, |cached| cached.size.note_inode_unlocked(update));
-                }
-            });
+            self.clock.spawn(async move { cache.await_call_end(node, |size| size.replacement().is_some()).await });
+        }
+        if !mutant!(SkipSizeBarrier) {
+            self.remove_excess(requester, node).await?;
         }
         let barrier = self.with_attributes(node, |cached| {
             let barrier = cached.barrier.upgrade().unwrap_or_default();
@@ -82,41 +79,6 @@ impl KernelCache {
             barrier
         });
         unless_killed(self.probe_until_current(requester, node, &barrier.unwrap_or_default())).await
-    }
-
-    /// Whether a GETATTR that reports `size` needs no barrier. The barrier would last as long as a local truncation,
-    /// and stat(2) takes its result from the reply. The kernel's size must not be smaller, though: the caller's next
-    /// read would end early without a request, and from Linux 7.3 stat(2) itself returns that size.
-    ///
-    /// # Errors
-    /// That of the probe's request.
-    pub(in super::super) async fn may_skip_barrier(
-        &self,
-        requester: &Requester,
-        node: FuseNodeId,
-        size: u64,
-    ) -> Result<bool, Errno> {
-        let Some(kernel) = self.kernel() else { return Ok(false) };
-        if !self.is_truncating(node) || self.serves_probe(requester) || !kernel.is_in_stat(requester.thread).await {
-            return Ok(false);
-        }
-        let probed = self.probe(requester, node, Action::Nothing).await?;
-        Ok(probed.is_some_and(|(in_kernel, _)| in_kernel.size >= size))
-    }
-
-    /// The barrier for a file lock grant. It first waits for a pending local update, which could replace the size
-    /// afterwards. That wait is possible only because the requester does not hold the inode lock.
-    ///
-    /// # Errors
-    /// As [`KernelCache::attribute_barrier`].
-    async fn lock_barrier(self: &Arc<Self>, requester: &Requester, node: FuseNodeId) -> Result<(), Errno> {
-        if let Some(update) = self.with_attributes(node, |cached| cached.size.pending_change()).flatten()
-            && !mutant!(SkipLockBarrier)
-            && unless_killed(self.probe(requester, node, Action::PassInodeLock)).await?.is_some()
-        {
-            self.with_attributes(node, |cached| cached.size.note_inode_unlocked(update));
-        }
-        self.attribute_barrier(requester, node).await
     }
 
     async fn probe_until_current(
@@ -135,9 +97,8 @@ impl KernelCache {
         let mut failures = 0;
         let mut warn_at = self.now() + WARN_AFTER;
         loop {
-            self.await_refreshes(node).await;
-            let versions = self.with_attributes(node, |cached| (cached.size.version(), cached.access_changes));
-            let Some((version, access)) = versions.filter(|_| self.may_be_stale(node)) else { return Ok(()) };
+            let versions = self.with_attributes(node, |cached| (cached.size.sample(), cached.access_changes));
+            let Some((sample, access)) = versions.filter(|_| self.may_be_stale(node)) else { return Ok(()) };
             let is_open = self.is_open(node);
             barrier.progress.lock().started += 1;
             let Some((found, reported)) = self.probe(requester, node, Action::Refresh).await? else {
@@ -146,7 +107,7 @@ impl KernelCache {
             };
             {
                 let mut progress = barrier.progress.lock();
-                let has_size = reported.is_some_and(|reported| reported.size == found.size);
+                let has_size = self.with_size(node, |size, _| size.confirm(sample, found.size)) != Some(false);
                 // A probe through an idmapped mount sees a different owner, so an equal ctime is accepted instead.
                 let has_access = reported.is_some_and(|reported| {
                     reported.permissions == found.permissions
@@ -156,7 +117,6 @@ impl KernelCache {
                     self.with_attributes(node, |cached| {
                         if has_size {
                             progress.succeeded = progress.started;
-                            cached.size.confirm(version);
                         }
                         if !cached.size.is_replacing() || cached.access_replied == access {
                             cached.access_confirmed = cached.access_confirmed.max(access);
@@ -186,7 +146,8 @@ impl KernelCache {
 }
 
 impl Coherence {
-    /// Gives the kernel the file's current size after a file lock was granted, before the process continues.
+    /// Gives the kernel the file's current attributes after a file lock was granted. The previous holder may have
+    /// failed in the middle of a call, or run the previous release.
     pub(crate) async fn on_file_lock_granted(
         &self,
         requester: &Requester,
@@ -198,16 +159,12 @@ impl Coherence {
         if kind == LockKind::Exclusive && matches!(kind_of(handle), WRITER | MAPPER) {
             self.fs.announce_change(ino);
         }
-        let fs = Arc::clone(&self.fs);
-        let read = bounded::until_interrupted(&cache.clock, &self.fs, async move { fs.getattr(ino).await });
-        cache.read_and_report(requester, node, read.map_err(Errno::from)).await?;
-        // On a frozen volume, a pending update waits for the thaw with the inode lock held.
-        if self.fs.is_frozen() {
-            cache.attribute_barrier(requester, node).await
-        } else {
-            cache.lock_barrier(requester, node).await
-        }?;
-        self.settle_shrinking(requester, node).await;
+        let read = || {
+            let fs = Arc::clone(&self.fs);
+            bounded::until_interrupted(&cache.clock, &self.fs, async move { fs.getattr(ino).await })
+        };
+        cache.read_and_report(requester, node, read).await?;
+        cache.attribute_barrier(requester, node).await?;
         Ok(())
     }
 }

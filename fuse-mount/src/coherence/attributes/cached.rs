@@ -6,34 +6,34 @@
 use std::sync::Weak;
 use std::time::Duration;
 
-use fs_core::types::attr::{Attr, Ownership, Timestamp};
+use fs_core::types::addr::InodeNo;
+use fs_core::types::attr::{Attr, FileKind, Ownership, Timestamp};
+use fuse::{Entry, FuseNodeId};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use super::size::SizeState;
+use crate::coherence::size::KernelSize;
 
 /// The daemon's record of the attributes that the kernel has cached for an inode.
 #[derive(Debug)]
 pub(crate) struct CachedAttributes {
     pub(super) ino: u64,
     pub(super) generation: u64,
-    pub size: SizeState,
+    pub size: KernelSize,
     /// The owner that was last reported, and whether the kernel is known to hold it.
     pub(super) owner: Ownership,
     pub(super) is_owner_exact: bool,
     pub(super) permissions: u32,
+    pub(super) links: u32,
+    pub(super) block_size_bytes: u32,
     /// The number of changes of mode or owner, and the number of the last change that the kernel is known to hold.
     pub(super) access_changes: u64,
     pub(super) access_confirmed: u64,
     /// The number of the change that the last reply to an update carries.
     pub(super) access_replied: u64,
-    /// A SETATTR that sets the size is being served.
-    pub(super) is_truncating: bool,
-    /// No READ has returned data beyond this offset since the last truncation.
-    pub(super) read_end: u64,
-    /// The mtime of the last reply, and the number of further reads whose GETATTR may return it instead of a newer one.
-    pub(super) mtime: Timestamp,
-    pub(super) mtime_repeats: u64,
+    /// The mtime that the kernel holds, and the reports that it was made to discard since the last local change.
+    pub mtime: Timestamp,
+    pub discards: u8,
     pub(super) barrier: Weak<AttributeBarrier>,
     /// Counts reports and replies to updates.
     pub(super) replies: u64,
@@ -41,41 +41,52 @@ pub(crate) struct CachedAttributes {
     /// peer that holds the glock again would force a demotion.
     pub(super) latest: Option<Box<Attr>>,
     pub(super) is_directory: bool,
+    /// The last probe could not open the inode.
+    pub is_unreachable: bool,
     /// The last reply is that of a shipped create. These are its thread and its attributes.
     pub(super) created: Option<Box<(u32, Attr)>>,
 }
 
 impl CachedAttributes {
+    /// Whether the kernel is known to have the current mode and owner.
+    pub(crate) const fn has_current_access(&self) -> bool {
+        self.access_confirmed == self.access_changes
+    }
+
     /// The inode number and the generation.
     pub(crate) const fn identity(&self) -> (u64, u64) {
         (self.ino, self.generation)
     }
 
-    pub(crate) const fn read_end(&self) -> u64 {
-        self.read_end
-    }
-
-    /// Returns the mtime of the last reply and uses up one repeat. `None` if no repeat is left.
-    pub(crate) fn repeat_mtime(&mut self) -> Option<Timestamp> {
-        self.mtime_repeats = self.mtime_repeats.checked_sub(1)?;
-        Some(self.mtime)
-    }
-
-    pub(crate) const fn set_mtime_repeats(&mut self, repeats: u64) {
-        self.mtime_repeats = repeats;
+    /// The attributes of a regular file, as far as the kernel acts on them.
+    pub(crate) fn to_attr(&self, ino: InodeNo) -> Option<Attr> {
+        let blank = Entry::placeholder(FuseNodeId(ino.get()), self.generation, FileKind::Regular)?.attr;
+        let Self { owner: Ownership { uid, gid }, permissions, links: nlink, block_size_bytes, mtime, .. } = *self;
+        Some(Attr {
+            size_bytes: self.size.high(),
+            uid,
+            gid,
+            permissions,
+            nlink,
+            block_size_bytes,
+            mtime,
+            ctime: mtime,
+            ..blank
+        })
     }
 
     pub(super) fn note_access(&mut self, attr: &Attr) {
         self.access_changes += u64::from((self.owner, self.permissions) != (owner_of(attr), attr.permissions));
         self.owner = owner_of(attr);
-        self.permissions = attr.permissions;
-        if std::mem::replace(&mut self.mtime, attr.mtime) != attr.mtime {
-            self.mtime_repeats = 0;
-        }
+        (self.permissions, self.links) = (attr.permissions, attr.nlink);
     }
 
     pub(crate) fn count_reply(&mut self) {
         self.replies += 1;
+        self.drop_kept_replies();
+    }
+
+    pub(crate) fn drop_kept_replies(&mut self) {
         self.latest = None;
         self.created = None;
     }

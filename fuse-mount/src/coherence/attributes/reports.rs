@@ -1,21 +1,21 @@
 //! Records *reports*: replies to GETATTR, LOOKUP and READDIRPLUS, whose attributes the kernel may discard.
 
-use std::sync::Weak;
+use std::sync::{Arc, Weak};
 
+use fs_core::error::FsError;
 use fs_core::types::attr::{Attr, FileKind};
 use fuse::{Errno, FuseNodeId, Requester};
 
 use super::cached::{CachedAttributes, owner_of};
-use super::size::SizeState;
 use crate::coherence::cache::KernelCache;
-use crate::coherence::kernel::{AttributeSnapshot, Shrinker};
+use crate::coherence::size::KernelSize;
 use crate::coherence::table::CachedInode;
 
 impl CachedInode {
     /// Whether the kernel may act on outdated attributes. Only open files use `i_size`, and OPEN has a barrier.
     fn may_be_stale(&self) -> bool {
         self.attributes.as_ref().is_some_and(|cached| {
-            self.is_open() && !cached.size.is_settled() && !mutant!(SkipSizeBarrier)
+            self.is_open() && cached.size.has_excess() && !mutant!(SkipSizeBarrier)
                 || cached.access_confirmed < cached.access_changes && !mutant!(SkipAccessBarrier)
         })
     }
@@ -26,7 +26,7 @@ impl KernelCache {
     pub(in super::super) fn inherit(&self, requester: &Requester, node: FuseNodeId, attr: &Attr) {
         self.report(requester, node, attr, 1);
         self.with_attributes(node, |cached| {
-            cached.size.mark_uncertain();
+            cached.size.forget();
             cached.is_owner_exact = false;
             cached.access_changes += 1;
         });
@@ -43,18 +43,6 @@ impl KernelCache {
     /// Records a report. Call this before each reply that carries attributes which the kernel may discard. The reply
     /// gives the kernel `lookups` references.
     pub(in super::super) fn report(&self, requester: &Requester, node: FuseNodeId, attr: &Attr, lookups: u64) {
-        self.record_report(requester, node, attr, lookups, true);
-    }
-
-    /// As [`KernelCache::report`]. Unless `may_resize`, the kernel is made to discard a new size of an open file.
-    pub(in super::super) fn record_report(
-        &self,
-        requester: &Requester,
-        node: FuseNodeId,
-        attr: &Attr,
-        lookups: u64,
-        may_resize: bool,
-    ) {
         let owner = owner_of(attr);
         let probe = self.running_probe(requester);
         let mut table = self.table.lock();
@@ -63,24 +51,26 @@ impl KernelCache {
         let inode = table.track(node);
         inode.omits_opens = omits_opens;
         inode.lookups += lookups;
+        let is_open = inode.is_open();
         let cached = inode.attributes.get_or_insert_with(|| CachedAttributes {
             ino: attr.ino.get(),
             generation: 0,
-            size: SizeState::new(attr.size_bytes),
+            size: KernelSize::new(attr.size_bytes),
             owner,
             is_owner_exact: true,
             permissions: attr.permissions,
+            links: attr.nlink,
+            block_size_bytes: attr.block_size_bytes,
             access_changes: 0,
             access_confirmed: 0,
             access_replied: 0,
-            is_truncating: false,
-            read_end: 0,
             mtime: attr.mtime,
-            mtime_repeats: 0,
+            discards: 0,
             barrier: Weak::new(),
             replies: 0,
             latest: None,
             is_directory: false,
+            is_unreachable: false,
             created: None,
         });
         cached.count_reply();
@@ -90,41 +80,44 @@ impl KernelCache {
         cached.is_owner_exact &= cached.owner == owner;
         cached.note_access(attr);
         cached.size.note_new_call(requester.thread);
-        if attr.kind == FileKind::Regular {
-            cached.size.report(attr.size_bytes);
-            if let Some(file) = inode.file.as_mut().filter(|_| may_resize && cached.size.may_be_larger()) {
-                let shrinker = probe.as_deref().map_or(Shrinker::Thread(requester.thread), Shrinker::of_probe);
-                file.note_shrinking(requester, attr.size_bytes, shrinker);
-            }
-        }
         if let Some(probe) = probe.filter(|probe| probe.node == node) {
-            *probe.reported.lock() = Some(AttributeSnapshot {
-                size: attr.size_bytes,
-                owner,
-                permissions: attr.permissions,
-                ctime: attr.ctime,
-            });
+            probe.note_reported(attr);
+        }
+        // The size in a directory entry may be outdated, so it counts only until the next OPEN has read it again.
+        if lookups > 0 && !is_open && attr.kind == FileKind::Regular {
+            table.with_size(node, |size, floor| size.observe(size.sample(), attr.size_bytes, floor));
         }
     }
 
-    /// Records the attributes that `read` returns as a report, for a request that then enters the attribute barrier.
-    /// The barrier's own probe reuses that result instead of awaiting `read`, unless another reply came in between.
+    /// Records the attributes that `read` returns as a report, and raises the size of an open file. The probe of the
+    /// attribute barrier reuses that result instead of calling `read`, unless another reply came in between.
     ///
     /// # Errors
-    /// Those of `read`.
-    pub(in super::super) async fn read_and_report(
-        &self,
+    /// Those of `read`; the requester was killed.
+    pub(in super::super) async fn read_and_report<F: Future<Output = Result<Attr, FsError>>>(
+        self: &Arc<Self>,
         requester: &Requester,
         node: FuseNodeId,
-        read: impl Future<Output = Result<Attr, Errno>>,
+        read: impl Fn() -> F,
     ) -> Result<Attr, Errno> {
         let is_probe = self.serves_probe(requester);
-        let before = self.with_attributes(node, |cached| (cached.replies, cached.latest.take_if(|_| is_probe)));
-        let (replies, latest) = before.unwrap_or_default();
-        let attr = match latest {
-            Some(attr) => *attr,
-            None => read.await?,
+        let (mut attr, replies) = loop {
+            let before = self.with_attributes(node, |cached| {
+                (cached.replies, cached.size.sample(), cached.latest.take_if(|_| is_probe))
+            });
+            let (replies, sample, latest) = before.unwrap_or_default();
+            let attr = match latest {
+                Some(attr) => *attr,
+                None => read().await?,
+            };
+            let observe = |size: &mut KernelSize, floor| size.observe(sample, attr.size_bytes, floor);
+            if attr.kind != FileKind::Regular || self.with_size(node, observe) != Some(false) {
+                break (attr, replies);
+            }
         };
+        if is_probe {
+            attr.size_bytes = attr.size_bytes.min(self.table.lock().watches.floor(node).unwrap_or(u64::MAX));
+        }
         self.report(requester, node, &attr, 0);
         let may_be_stale = self.may_be_stale(node);
         self.with_attributes(node, |cached| {
@@ -132,6 +125,9 @@ impl KernelCache {
                 cached.latest = Some(Box::new(attr));
             }
         });
+        if self.is_open(node) {
+            self.raise(requester, node).await;
+        }
         Ok(attr)
     }
 

@@ -1,15 +1,15 @@
 //! Records *updates*: requests, such as WRITE and SETATTR, whose reply the kernel always applies to its attributes.
 
+use std::sync::Arc;
 use std::time::Duration;
 
-use fs_core::types::attr::{Attr, SetAttr};
+use fs_core::types::attr::{Attr, FileKind, SetAttr};
 use fuse::{Attributes, Entry, Errno, FuseNodeId, Process, Requester};
 
-use super::cached::CachedAttributes;
-use super::size::SizeEffect;
 use crate::coherence::Coherence;
 use crate::coherence::cache::KernelCache;
 use crate::coherence::glock_history::Ticket;
+use crate::coherence::size::{CallKind, KernelSize, Sample, SizeEffect};
 use crate::coherence::table::CacheTable;
 use crate::coherence::timeouts::SHORT;
 
@@ -34,100 +34,147 @@ impl CacheTable {
 /// An update in progress: a request whose reply the kernel always applies to `i_size`. Drop it just before the reply.
 #[derive(Debug)]
 pub(crate) struct UpdateGuard<'a> {
-    cache: &'a KernelCache,
+    cache: &'a Arc<KernelCache>,
     node: FuseNodeId,
-    id: u64,
-    effect: Option<SizeEffect>,
-    is_truncation: bool,
+    /// `None`: the request may not hold the inode lock.
+    pub(in super::super) kind: Option<CallKind>,
+    pub(in super::super) before: Sample,
+    /// Stays `None` if the request fails.
+    pub(in super::super) effect: Option<SizeEffect>,
     /// The update may change more than the timestamps.
     is_visible: bool,
 }
 
 impl UpdateGuard<'_> {
-    /// Marks the request as one that sets the size.
-    pub(crate) fn mark_truncation(&mut self) {
-        self.is_truncation = self.cache.with_attributes(self.node, |cached| cached.is_truncating = true).is_some();
-    }
-
-    /// Records that the request succeeded with `effect`. Without this call, it counts as failed, which can make the
-    /// size uncertain.
-    pub(crate) fn succeeded(mut self, effect: SizeEffect) {
-        self.effect = Some(effect);
-    }
-
-    /// Records that the request succeeded, and that the kernel will apply all of `attr`.
-    pub(crate) fn replies_with(self, requester: &Requester, attr: &Attr) {
-        let change = self.cache.with_attributes(self.node, |cached| {
-            cached.note_access(attr);
-            cached.is_owner_exact = true;
-            cached.access_replied = cached.access_changes;
+    /// Records that the request has succeeded, and returns the attributes for its reply. The kernel applies all of
+    /// them.
+    async fn replace_with(mut self, requester: &Requester, mut attr: Attr) -> Attr {
+        let (cache, node) = (self.cache, self.node);
+        if attr.kind == FileKind::Regular {
+            attr.size_bytes = cache.size_for_replacement(requester, node, attr.size_bytes).await;
+        }
+        let change = cache.with_attributes(node, |cached| {
+            cached.note_access(&attr);
+            (cached.mtime, cached.is_owner_exact, cached.access_replied) = (attr.mtime, true, cached.access_changes);
             cached.access_changes
         });
         if let Some(change) = change.filter(|_| requester.thread != 0) {
-            let threads = &mut self.cache.table.lock().attributes.unapplied;
+            let threads = &mut cache.table.lock().attributes.unapplied;
             if threads.len() >= THREADS_MAX {
                 threads.clear();
             }
-            threads.insert(requester.thread, (self.node, change));
+            threads.insert(requester.thread, (node, change));
         }
-        self.succeeded(SizeEffect::Exactly(attr.size_bytes));
+        // No call acts on the size of another kind of inode.
+        let size = if attr.kind == FileKind::Regular {
+            Some(attr.size_bytes)
+        } else {
+            cache.with_size(node, |it, _| it.high())
+        };
+        self.effect = size.map(SizeEffect::Exactly);
+        attr
     }
 }
 
 impl Drop for UpdateGuard<'_> {
     fn drop(&mut self) {
+        let mut table = self.cache.table.lock();
         if self.is_visible {
-            self.cache.table.lock().end_update(self.node);
+            table.end_update(self.node);
         }
-        self.cache.with_attributes(self.node, |cached| {
+        if let Some(cached) = table.inodes.get_mut(&self.node).and_then(|inode| inode.attributes.as_mut()) {
             cached.count_reply();
-            cached.is_truncating &= !self.is_truncation;
-            cached.size.reply(self.id, self.effect, self.cache.now());
-        });
+            cached.discards = 0;
+        }
+        let end = |size: &mut KernelSize, _| {
+            match self.kind {
+                Some(_) => size.reply(self.effect),
+                None => size.direct_writes = size.direct_writes.saturating_sub(1),
+            }
+            size.has_waiting_demotion() || size.has_excess()
+        };
+        let is_awaited = table.with_size(self.node, end);
+        drop(table);
+        if is_awaited == Some(true) {
+            self.cache.changed.notify_waiters();
+        }
     }
 }
 
 impl KernelCache {
-    /// Begins a request that holds the kernel's inode lock, and whose reply will have at most `effect`.
+    /// Begins a request that may extend the file to `end`. With a `kind`, it holds the kernel's inode lock.
     pub(in super::super) fn begin_update(
-        &self,
+        self: &Arc<Self>,
         requester: &Requester,
         node: FuseNodeId,
-        effect: SizeEffect,
+        kind: Option<CallKind>,
+        end: u64,
     ) -> UpdateGuard<'_> {
-        let thread = requester.thread;
-        let sequence = requester.intent.sequence;
-        self.table.lock().confirm_replacement(thread);
-        let begin = |cached: &mut CachedAttributes| {
-            (cached.size.begin(thread, sequence, effect), cached.size.pending_change().is_some())
+        let mut table = self.table.lock();
+        let may_be_awaited = kind == Some(CallKind::Truncate)
+            || table.size(node).is_some_and(|size| size.keeps_glock() || size.replacement().is_some());
+        table.confirm_replacement(requester.thread);
+        let begin = |size: &mut KernelSize, _| {
+            match kind {
+                Some(kind) => size.begin(requester.thread, kind),
+                None => size.direct_writes += 1,
+            }
+            (end > size.high(), size.sample())
         };
-        let (id, is_visible) = self.with_attributes(node, begin).unwrap_or_default();
-        let is_cached = is_visible && self.table.lock().begin_update(node) && !mutant!(KeepAttributesInUpdate);
+        let (is_visible, before) = table.with_size(node, begin).unwrap_or_default();
+        let is_cached = is_visible && table.begin_update(node) && !mutant!(KeepAttributesInUpdate);
+        drop(table);
+        if may_be_awaited {
+            self.changed.notify_waiters();
+        }
         if is_cached
             && self.kernel().is_some_and(|kernel| kernel.invalidate_attributes(node))
             && let Some(timeout) = self.table.lock().timeout(node)
         {
             timeout.clear();
         }
-        UpdateGuard { cache: self, node, id, effect: None, is_truncation: false, is_visible }
+        UpdateGuard { cache: self, node, kind, before, effect: None, is_visible }
     }
 
     pub(in super::super) fn is_replacing(&self, node: FuseNodeId) -> bool {
-        self.with_attributes(node, |cached| cached.size.is_replacing()) == Some(true)
+        self.size_matches(node, KernelSize::is_replacing)
     }
 
     pub(in super::super) fn is_truncating(&self, node: FuseNodeId) -> bool {
-        self.with_attributes(node, |cached| cached.is_truncating) == Some(true)
+        self.size_matches(node, KernelSize::is_truncating)
     }
 }
 
 impl Coherence {
     /// Begins a SETATTR, a LINK or a CREATE of an existing file: the kernel applies their replies unconditionally.
-    pub(crate) fn replace_attributes(&self, requester: &Requester, node: FuseNodeId) -> Replacement<'_> {
-        Replacement {
-            coherence: self,
-            update: self.shared().map(|cache| cache.begin_update(requester, node, SizeEffect::Unknown)),
+    pub(crate) fn replace_attributes(
+        &self,
+        requester: &Requester,
+        node: FuseNodeId,
+        kind: CallKind,
+    ) -> Replacement<'_> {
+        let update = self.shared().map(|cache| cache.begin_update(requester, node, Some(kind), u64::MAX));
+        Replacement { coherence: self, update }
+    }
+
+    /// As [`Coherence::replace_attributes`], for a SETATTR with a size. [`Replacement::end_truncation`] must follow.
+    pub(crate) async fn begin_truncation(&self, requester: &Requester, node: FuseNodeId) -> Replacement<'_> {
+        let replacement = self.replace_attributes(requester, node, CallKind::Truncate);
+        if let Some(cache) = self.shared() {
+            cache.yield_to_demotion(node).await;
+            if mutant!(SlowTruncation) {
+                cache.clock.sleep(SHORT * 10).await;
+            }
         }
+        replacement
+    }
+
+    /// Prepares a truncation that the filesystem has refused with `SizeCached`.
+    ///
+    /// # Errors
+    /// The requester was killed.
+    pub(crate) async fn prepare_truncation(&self, node: FuseNodeId) -> Result<(), Errno> {
+        self.shared().ok_or(Errno::IO)?.await_peers(node).await
     }
 
     /// Whether a SETATTR is the kernel's reaction to a failed write, and must not be executed.
@@ -154,29 +201,26 @@ pub(crate) struct Replacement<'a> {
 }
 
 impl Replacement<'_> {
-    /// Marks the request as one that sets the size.
-    pub(crate) async fn mark_truncation(&mut self) {
-        if let Some(guard) = &mut self.update {
-            guard.mark_truncation();
-        }
-        if let Some(cache) = self.coherence.shared().filter(|_| mutant!(SlowTruncation)) {
-            cache.clock.sleep(SHORT * 10).await;
+    /// Passes the result of a truncation to the peers. `size` is `None` if it has failed.
+    pub(crate) async fn end_truncation(&self, size: Option<u64>) {
+        if let Some(update) = &self.update {
+            update.cache.end_truncation(update.node, update.before, size).await;
         }
     }
 
     /// Builds the reply to SETATTR.
-    pub(crate) fn into_attributes(self, requester: &Requester, attr: Attr) -> Attributes {
-        if let Some(update) = self.update {
-            update.replies_with(requester, &attr);
-        }
+    pub(crate) async fn into_attributes(self, requester: &Requester, attr: Attr) -> Attributes {
+        let attr = match self.update {
+            Some(update) => update.replace_with(requester, attr).await,
+            None => attr,
+        };
         let limit = self.coherence.shared().filter(|_| mutant!(CacheReplacement));
         Attributes { attr, valid: limit.map_or(self.coherence.plain_timeout(), |cache| cache.timeout_limit()) }
     }
 
     /// Builds the reply to LINK or CREATE. It consumes a reference to the inode.
-    pub(crate) fn into_entry(self, requester: &Requester, attr: Attr) -> Entry {
-        let reply = self.coherence.entry(requester, attr, Ticket::default(), Duration::ZERO);
-        self.into_attributes(requester, attr);
-        reply
+    pub(crate) async fn into_entry(self, requester: &Requester, attr: Attr) -> Entry {
+        let entry = self.coherence.entry(requester, attr, Ticket::default(), Duration::ZERO);
+        Entry { attr: self.into_attributes(requester, entry.attr).await.attr, ..entry }
     }
 }

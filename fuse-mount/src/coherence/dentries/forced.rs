@@ -112,7 +112,7 @@ impl KernelCache {
     ) -> bool {
         let target = Mutex::new(self.table.lock().cached_target(node, record, self.now()));
         let lookup = ForcedLookup { name: name.clone(), target, checks: AtomicI32::new(0) };
-        let Some(probe) = self.new_probe(requester, 0, node, Action::Nothing, Some(lookup)) else { return false };
+        let Some(probe) = self.new_probe(requester, node, Action::Nothing, Some(lookup)) else { return false };
         let is_unusable = kernel.force_lookup(probe).await;
         if is_unusable {
             self.table.lock().note_unusable(node, std::slice::from_ref(dentry), change);

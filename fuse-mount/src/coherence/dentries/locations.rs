@@ -25,8 +25,12 @@ impl Locations {
         self.by_directory.insert(dir, location);
     }
 
-    pub(super) fn is_occupied(&self, location: &Location) -> bool {
-        self.by_location.contains_key(location)
+    pub(super) fn at(&self, location: &Location) -> Option<FuseNodeId> {
+        self.by_location.get(location).copied()
+    }
+
+    pub(super) fn parent_of(&self, dir: FuseNodeId) -> Option<FuseNodeId> {
+        self.by_directory.get(&dir).map(|(parent, _)| *parent)
     }
 
     /// Clears `location`, and returns the directory that was there.

@@ -13,7 +13,7 @@
 //! | The directory barrier, which checks dentries after a demotion | `checks`, `barrier` |
 //! | Passing it while a local call holds the directory | `blockage`, `appliers`, `forced` |
 //! | Local changes, and renames that race with a peer's | `changes`, `renames` |
-//! | Directories that a peer has moved or deleted | `relocation` |
+//! | Directories that a peer has moved or deleted | `moves`, `relocation` |
 //! | The readdir cache | `readdir` |
 
 mod appliers;
@@ -25,6 +25,7 @@ mod directory;
 mod forced;
 mod locations;
 mod lookups;
+mod moves;
 mod readdir;
 mod records;
 mod relocation;
@@ -34,6 +35,5 @@ mod state;
 #[cfg(test)]
 mod tests;
 
-pub(super) use appliers::Observations;
 pub(super) use renames::LookupDecision;
 pub(super) use state::{DentryKey, DentryState, InodeDentries, Relocations};

@@ -28,6 +28,8 @@ impl KernelCache {
     pub(in super::super) async fn update_location(&self, (parent, name): DentryKey<'_>, entry: &Entry) {
         if entry.attr.kind == FileKind::Directory && !matches!(name, b"." | b"..") {
             let old = self.table.lock().dentries.locations.note_lookup(entry.node, parent, name);
+            // The kernel needs no rename lock for a move within one parent, whose inode lock this lookup may hold.
+            let old = old.filter(|(old_parent, _)| *old_parent != parent);
             OptionFuture::from(old.map(|old| self.invalidate_location(old))).await;
         }
     }
@@ -80,7 +82,7 @@ impl KernelCache {
             let DentryState { deleted, locations, .. } = &mut self.table.lock().dentries;
             deleted.pop_front();
             // A new directory of the same name has replaced the dentry, and may be in use.
-            while deleted.front().is_some_and(|location| locations.is_occupied(location)) {
+            while deleted.front().is_some_and(|location| locations.at(location).is_some()) {
                 deleted.pop_front();
             }
             next = deleted.front().cloned();

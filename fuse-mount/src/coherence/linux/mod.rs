@@ -19,7 +19,7 @@ use node::runtime::platform::Clock;
 use support::features;
 use tokio::runtime::Handle;
 
-use super::kernel::{AttributeSnapshot, Destination, Kernel, KernelCall, MountProbe, ProbeError};
+use super::kernel::{AttributeSnapshot, Kernel, KernelCall, MountProbe, ProbeError, ReadBuffer};
 pub use probe::{InodeAddress, execute as execute_probe, open_inode};
 
 #[derive(Debug)]
@@ -62,6 +62,10 @@ impl Kernel for Linux {
 
     fn invalidate_pages(&self, node: FuseNodeId, range: Range<u64>) -> KernelCall<()> {
         self.spawn_call(move |kernel| _ = kernel.invalidate_pages(node, range.start, range.end - range.start))
+    }
+
+    fn raise_size(&self, node: FuseNodeId, range: Range<u64>) -> KernelCall<bool> {
+        self.spawn_call(move |kernel| kernel.raise_size(node, range).is_ok())
     }
 
     fn invalidate_entries(&self, parent: FuseNodeId, names: Vec<Box<[u8]>>) -> KernelCall<()> {
@@ -112,13 +116,19 @@ impl Kernel for Linux {
         self.spawn_call(move |kernel| fs.is_some_and(|fs| probe::force_lookup(kernel, fs, &probe)))
     }
 
+    fn look_up(&self, (node, ino, generation): (FuseNodeId, u64, u64), name: Vec<u8>) -> KernelCall<bool> {
+        let (fs, node) = (self.fs.get().copied(), self.notifier.id_of(node).unwrap_or(node.0));
+        let address = fs.map(|fs| InodeAddress { fs: (fs.major, fs.minor), node, ino, generation, requester: 0 });
+        self.probes.look_up(address, name)
+    }
+
     fn thread_states(&self, threads: Vec<u32>) -> KernelCall<Vec<ThreadState>> {
         self.spawn_call(move |_| threads.into_iter().map(ThreadState::of).collect())
     }
 
-    fn read_destination(&self, thread: u32, node: FuseNodeId, offset: u64, len: usize) -> KernelCall<Vec<Destination>> {
+    fn read_destination(&self, thread: u32, node: FuseNodeId, offset: u64, len: usize) -> KernelCall<ReadBuffer> {
         let read = self.data_request(thread, node, offset..offset.saturating_add(len as u64));
-        self.spawn_call(move |_| read.map_or(Vec::new(), probe::find_buffer))
+        self.spawn_call(move |_| read.map(probe::find_buffer).unwrap_or_default())
     }
 
     fn write_source(&self, thread: u32, node: FuseNodeId, range: Range<u64>) -> KernelCall<Option<Vec<u8>>> {
@@ -130,12 +140,8 @@ impl Kernel for Linux {
         self.spawn_call(move |_| caller::truncates_in_write(thread))
     }
 
-    fn is_in_read(&self, thread: u32) -> KernelCall<bool> {
-        self.spawn_call(move |_| caller::is_in_read(thread))
-    }
-
-    fn is_in_stat(&self, thread: u32) -> KernelCall<bool> {
-        self.spawn_call(move |_| caller::is_in_stat(thread))
+    fn is_in_fault(&self, thread: u32) -> KernelCall<bool> {
+        self.spawn_call(move |_| caller::is_in_fault(thread))
     }
 
     fn only_checks_permissions(&self, thread: u32) -> KernelCall<bool> {

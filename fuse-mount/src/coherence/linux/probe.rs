@@ -6,9 +6,9 @@
 use std::io;
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::sync::mpsc::{self, RecvTimeoutError};
-use std::sync::{Arc, Once};
 use std::time::{Duration, Instant};
 
 use fs_core::types::attr::{Ownership, Timestamp};
@@ -17,18 +17,20 @@ use fuse::proxy::{self, CallKind};
 use fuse::{FuseNodeId, Notifier};
 use mounts::mountinfo::{self, FsId};
 use parking_lot::Mutex;
-use rustix::fs::{AtFlags, CWD, Mode, OFlags, SeekFrom, Statx, StatxFlags};
+use rustix::fs::{Advice, AtFlags, CWD, Mode, OFlags, SeekFrom, Statx, StatxFlags, Timespec, Timestamps, UTIME_OMIT};
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 use support::proc;
 use tokio::sync::Semaphore;
 
-use crate::coherence::kernel::{self, Action, AttributeSnapshot, Destination, MountProbe, ProbeError};
+use crate::coherence::kernel::{self, Action, AttributeSnapshot, MountProbe, PROBE_ATIME, ProbeError, ReadBuffer};
 
 /// Limit the concurrent probes that can wait for a lock, and those that cannot. Each occupies a blocking thread, and
 /// invalidations need some of those too.
 const WAITING_MAX: usize = 256;
 const IMMEDIATE_MAX: usize = 32;
+/// The same for the lookups of moved directories, which must not keep the other probes waiting.
+const MOVES_MAX: usize = 16;
 /// A forced lookup counts as failed if it has neither ended nor blocked after this time.
 const LOOKUP_MAX: Duration = Duration::from_secs(2);
 /// The interval at which the thread of a forced lookup is inspected.
@@ -70,11 +72,13 @@ static MOUNT_POINT: Mutex<PathBuf> = Mutex::new(PathBuf::new());
 pub(super) struct ProbeRunner {
     waiting: Arc<Semaphore>,
     immediate: Arc<Semaphore>,
+    moves: Arc<Semaphore>,
 }
 
 impl Default for ProbeRunner {
     fn default() -> Self {
-        Self { waiting: Arc::new(Semaphore::new(WAITING_MAX)), immediate: Arc::new(Semaphore::new(IMMEDIATE_MAX)) }
+        let [waiting, immediate, moves] = [WAITING_MAX, IMMEDIATE_MAX, MOVES_MAX].map(Semaphore::new).map(Arc::new);
+        Self { waiting, immediate, moves }
     }
 }
 
@@ -95,6 +99,18 @@ impl ProbeRunner {
             let permit = permit.await;
             let relay = tokio::task::spawn_blocking(move || (relay(call, &probe), permit).0);
             relay.await.map_err(|error| ProbeError::Unreachable(error.into()))?
+        })
+    }
+
+    /// See [`kernel::Kernel::look_up`].
+    pub(super) fn look_up(&self, directory: Option<InodeAddress>, name: Vec<u8>) -> kernel::KernelCall<bool> {
+        let permit = Arc::clone(&self.moves).acquire_owned();
+        Box::pin(async move {
+            let Some(InodeAddress { fs, node, ino, generation, requester }) = directory else { return true };
+            let target = ProbeTarget { fs, node, ino, generation, requester, action: Action::Nothing };
+            let permit = permit.await;
+            let relay = move || (call_proxy(&ProbeRequest::Lookup(target, name, None), |_, _| {}), permit).0;
+            !matches!(tokio::task::spawn_blocking(relay).await, Ok(Ok(Err::<(), i32>(libc::ESTALE))))
         })
     }
 }
@@ -166,33 +182,27 @@ fn relay_lookup(probe: &MountProbe, directory: ProbeTarget, held: Option<ProbeTa
         probe.thread.store(if begins { thread } else { 0 }, Ordering::SeqCst);
     };
     let request = ProbeRequest::Lookup(directory, lookup.name.to_vec(), held);
-    call_proxy(&request, observe).unwrap_or(false) && lookup.is_revalidating()
+    // The daemon intends that error.
+    matches!(call_proxy(&request, observe), Ok(Ok(()) | Err(libc::ESTALE))) && lookup.is_revalidating()
 }
 
-/// The proxy's side of a forced lookup. Returns whether it has succeeded or failed with ESTALE, as the daemon intends.
-fn look_up(directory: ProbeTarget, name: &[u8], held: Option<ProbeTarget>) -> io::Result<bool> {
+/// The proxy's side of a lookup. The inner error is the error number of the lookup itself.
+fn look_up(directory: ProbeTarget, name: &[u8], held: Option<ProbeTarget>) -> io::Result<Result<(), i32>> {
     let mount = open_mount(FsId { major: directory.fs.0, minor: directory.fs.1 })?;
     let _held = held.map(|inode| open_by_handle(&mount, inode)).transpose()?;
     let is_root = stat(&mount, AtFlags::STATX_DONT_SYNC)?.stx_ino == directory.ino;
     let directory = if is_root { mount } else { open_by_handle(&mount, directory)? };
     let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-    Ok(matches!(rustix::fs::openat(directory, name, flags, Mode::empty()), Ok(_) | Err(Errno::STALE)))
+    Ok(rustix::fs::openat(directory, name, flags, Mode::empty()).map(drop).map_err(Errno::raw_os_error))
 }
 
 /// Has the proxy find the parts of a READ's buffer that are shared mappings of this mount. Blocks.
-pub(super) fn find_buffer(read: DataRequest) -> Vec<Destination> {
-    static WARNING: Once = Once::new();
-    let found: Option<Vec<_>> = call_proxy(&ProbeRequest::Buffer(read), |_, _| {}).ok().flatten();
-    if found.as_ref().is_none_or(|parts| !parts.is_empty()) {
-        WARNING.call_once(|| {
-            tracing::warn!(
-                thread = read.thread,
-                "a direct read may go to a shared mapping of this mount. The kernel can drop its data if the read is \
-                 asynchronous or races with a writeback; read into private memory instead. This is logged once"
-            );
-        });
+pub(super) fn find_buffer(read: DataRequest) -> ReadBuffer {
+    match call_proxy(&ProbeRequest::Buffer(read), |_, _| {}) {
+        Ok(Ok(parts)) => ReadBuffer { parts, candidates: Vec::new() },
+        Ok(Err(candidates)) => ReadBuffer { parts: Vec::new(), candidates },
+        Err(_) => ReadBuffer::default(),
     }
-    found.unwrap_or_default()
 }
 
 /// Has the proxy copy the data of a WRITE from the caller's buffer. Blocks.
@@ -270,19 +280,34 @@ fn open_mount(fs: FsId) -> io::Result<OwnedFd> {
 }
 
 fn run_action(inode: &OwnedFd, action: Action) -> io::Result<()> {
+    let path = format!("/proc/thread-self/fd/{}", inode.as_raw_fd());
+    let open = || rustix::fs::open(&path, OFlags::RDONLY | OFlags::NONBLOCK | OFlags::CLOEXEC, Mode::empty());
     match action {
         Action::Nothing => {}
-        Action::Refresh => drop(stat(inode, AtFlags::STATX_FORCE_SYNC)?),
+        Action::Apply => {
+            let times = Timestamps {
+                last_access: Timespec { tv_sec: PROBE_ATIME.sec, tv_nsec: PROBE_ATIME.nsec.into() },
+                last_modification: Timespec { tv_sec: 0, tv_nsec: UTIME_OMIT },
+            };
+            match rustix::fs::utimensat(inode, c"", &times, AtFlags::EMPTY_PATH) {
+                Err(Errno::ROFS) => drop(stat(inode, AtFlags::STATX_FORCE_SYNC)?),
+                applied => applied?,
+            }
+        }
+        Action::DropPages { from } => {
+            let file = open()?;
+            let advised = rustix::fs::fadvise(&file, from, None, Advice::DontNeed);
+            // close(2) takes the inode lock, which the request that waits for this probe may hold.
+            std::thread::Builder::new().spawn(move || drop(file))?;
+            advised?;
+        }
+        Action::Refresh | Action::Read => drop(stat(inode, AtFlags::STATX_FORCE_SYNC)?),
         Action::PassInodeLock => {
-            let path = format!("/proc/thread-self/fd/{}", inode.as_raw_fd());
             // This takes the inode lock and then fails, without opening the file. The kernel checks no permission in
             // that namespace, so it sends no GETATTR, whose reply could drop the file's pages. A read-only mount
             // refuses the call before taking the lock, so a seek to the end takes the lock there.
             match rustix::fs::removexattr(&path, "system.lunfs.probe") {
-                Err(Errno::ROFS) => {
-                    let file = rustix::fs::open(&path, OFlags::RDONLY | OFlags::CLOEXEC, Mode::empty())?;
-                    rustix::fs::seek(file, SeekFrom::End(0))?;
-                }
+                Err(Errno::ROFS) => drop(rustix::fs::seek(open()?, SeekFrom::End(0))?),
                 // These precede the lock.
                 Err(error @ (Errno::NOENT | Errno::NOMEM)) => return Err(error.into()),
                 _ => {}

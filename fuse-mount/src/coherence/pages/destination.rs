@@ -4,16 +4,20 @@
 //! then goes to pages that no longer belong to the file. So if an invalidation or a writeback may have *disturbed* a
 //! READ, the daemon looks up where its buffer is, and writes the data to the mapped file itself. An invalidation waits
 //! for the replies to undisturbed READs.
+//!
+//! The buffer of an asynchronous read cannot be looked up. Such a READ fails with EAGAIN if its process maps a file
+//! that may have been invalidated since the kernel pinned the buffer, which was after the thread's previous READ had
+//! begun. io_uring then submits it again.
 
 use std::sync::Arc;
 
-use fuse::{FuseNodeId, Requester};
+use fuse::{Errno, FuseNodeId, Requester};
+use futures_util::future::OptionFuture;
 
+use super::state::{DirectReads, THREADS_MAX};
 use crate::coherence::cache::KernelCache;
-use crate::coherence::kernel::Destination;
-
-/// Limits the set of undisturbed threads. Further threads count as disturbed.
-const THREADS_MAX: usize = 4096;
+use crate::coherence::glock_history::Ticket;
+use crate::coherence::kernel::{Destination, ReadBuffer};
 
 /// An invalidation or a writeback, in progress, of pages that a mapping can dirty.
 pub(super) struct Disturbance<'a>(&'a KernelCache);
@@ -28,6 +32,23 @@ impl Disturbance<'_> {
 impl Drop for Disturbance<'_> {
     fn drop(&mut self) {
         self.0.table.lock().pages.direct_reads.disturbances -= 1;
+    }
+}
+
+/// An invalidation of such pages. It counts until the READs that were queued during it have begun.
+pub(super) struct DroppedPins(Arc<KernelCache>, FuseNodeId);
+
+impl Drop for DroppedPins {
+    fn drop(&mut self) {
+        let (cache, node) = (Arc::clone(&self.0), self.1);
+        self.0.clock.spawn(async move {
+            OptionFuture::from(cache.kernel().map(|kernel| kernel.await_queued(vec![node]))).await;
+            let mut table = cache.table.lock();
+            let now = table.tick();
+            if let Some((running, ended)) = table.pages.direct_reads.invalidated.get_mut(&node) {
+                (*running, *ended) = (running.saturating_sub(1), now);
+            }
+        });
     }
 }
 
@@ -56,31 +77,56 @@ impl KernelCache {
         Some(Disturbance(self))
     }
 
-    /// Called before a direct READ of `node` returns `len` bytes from `offset`. Returns the parts that the caller must
-    /// write to mapped files, before it calls [`KernelCache::end_disturbed_read`]. `None`: the READ is undisturbed, or
-    /// the daemon cannot see its thread.
+    /// Counts an invalidation of pages that a mapping can dirty, until the result is dropped.
+    pub(super) fn drop_pinned(self: &Arc<Self>, node: FuseNodeId) -> DroppedPins {
+        self.table.lock().pages.direct_reads.invalidated.entry(node).or_default().0 += 1;
+        DroppedPins(Arc::clone(self), node)
+    }
+
+    /// Called before a direct READ of `node` that `began` then returns `len` bytes from `offset`. Returns the parts
+    /// that the caller must write to mapped files, before it calls [`KernelCache::end_disturbed_read`]. `None`: the
+    /// READ is undisturbed, or the daemon cannot see its thread.
+    ///
+    /// # Errors
+    /// `EAGAIN` if the READ is asynchronous and may have lost its buffer.
     pub(super) async fn destinations(
         self: &Arc<Self>,
         requester: &Requester,
         node: FuseNodeId,
         offset: u64,
         len: usize,
-    ) -> Option<Vec<Destination>> {
-        let (kernel, thread) = self.kernel().zip(Some(requester.thread).filter(|thread| *thread != 0))?;
-        if mutant!(IgnoreReadDestination) {
-            return None;
-        }
-        let is_undisturbed = {
-            let reads = &mut self.table.lock().pages.direct_reads;
-            let is_undisturbed = reads.disturbed_files.is_empty() || reads.undisturbed.contains(&thread);
-            reads.replies += usize::from(is_undisturbed);
-            is_undisturbed
+        began: Ticket,
+    ) -> Result<Option<Vec<Destination>>, Errno> {
+        let thread = requester.thread;
+        let Some(kernel) = self.kernel().filter(|_| thread != 0 && !mutant!(IgnoreReadDestination)) else {
+            return Ok(None);
         };
-        if is_undisturbed {
+        let since = self.table.lock().pages.direct_reads.begin(thread, began);
+        let hold_reply_if = |condition: &dyn Fn(&DirectReads) -> bool| {
+            let reads = &mut self.table.lock().pages.direct_reads;
+            let holds = condition(reads);
+            reads.replies += usize::from(holds);
+            holds
+        };
+        // A thread can have further asynchronous reads in flight when it gets a reply.
+        let is_undisturbed = |reads: &DirectReads| {
+            let has_dropped = reads.invalidated.keys().any(|node| reads.may_have_dropped(*node, since));
+            reads.disturbed_files.is_empty() || reads.undisturbed.contains(&thread) && !has_dropped
+        };
+        if hold_reply_if(&is_undisturbed) {
             requester.keep_until_reply(Box::new(PendingReadReply(Arc::clone(self))));
-            return None;
+            return Ok(None);
         }
-        self.while_serving(kernel.read_destination(thread, node, offset, len)).await
+        let found = self.while_serving(kernel.read_destination(thread, node, offset, len)).await;
+        let Some(ReadBuffer { parts, candidates }) = found else { return Ok(None) };
+        if !candidates.is_empty() {
+            if !hold_reply_if(&|reads| !candidates.iter().any(|ino| reads.may_have_dropped(FuseNodeId(*ino), since))) {
+                tracing::debug!(inode = node.0, reason = "its buffer may be an invalidated mapping", "READ refused");
+                return Err(Errno::AGAIN);
+            }
+            requester.keep_until_reply(Box::new(PendingReadReply(Arc::clone(self))));
+        }
+        Ok(Some(parts))
     }
 
     /// Whether a direct READ goes to a mapping whose pages were dropped before this daemon took over.
@@ -95,7 +141,7 @@ impl KernelCache {
             (1..=self.table.lock().pages.direct_reads.last_inherited).contains(&requester.intent.sequence);
         let Some(kernel) = self.kernel().filter(|_| is_inherited) else { return false };
         let found = self.while_serving(kernel.read_destination(requester.thread, node, offset, len)).await;
-        found.is_some_and(|parts| !parts.is_empty())
+        found.is_some_and(|buffer| !buffer.parts.is_empty())
     }
 
     pub(super) fn end_disturbed_read(&self, requester: &Requester) {

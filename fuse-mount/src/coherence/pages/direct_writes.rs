@@ -23,11 +23,10 @@ impl Drop for ParallelWrite<'_> {
 }
 
 impl KernelCache {
-    /// Records the running request as a parallel write up to `end`.
-    pub(super) fn begin_parallel_write(&self, requester: &Requester, node: FuseNodeId, end: u64) -> ParallelWrite<'_> {
+    /// Records the running request as a parallel write.
+    pub(super) fn begin_parallel_write(&self, requester: &Requester, node: FuseNodeId) -> ParallelWrite<'_> {
         let sequence = requester.intent.sequence;
         self.with_file(node, |file| file.parallel_writes.insert(sequence));
-        self.with_attributes(node, |cached| cached.size.note_parallel_write(end));
         ParallelWrite { cache: self, node, sequence }
     }
 

@@ -3,15 +3,14 @@
 use std::collections::BTreeSet;
 use std::ops::Range;
 
-use fuse::{FuseNodeId, Requester};
+use fuse::FuseNodeId;
 use tokio::sync::oneshot;
 
 use super::ranges::{ALL, RangeSuperset, overlap, pages_of};
 use super::reading::AdmittedRead;
-use super::zeroed_parts::Zeroings;
-use crate::coherence::kernel::Shrinker;
+use crate::coherence::timeouts::CacheTime;
 
-const FOLIO_MAX_BYTES: u64 = 2 << 20;
+pub(super) const FOLIO_MAX_BYTES: u64 = 2 << 20;
 
 /// A READ that waits for the end of a page invalidation, a write-through or a freeze. The kernel has its pages locked.
 #[derive(Debug)]
@@ -29,6 +28,26 @@ pub(super) struct Refills {
     pub(super) thread: u32,
 }
 
+/// The parts of folios that writeback has zeroed, until they are settled as `zeroed_writes` describes.
+#[derive(Debug, Default)]
+pub(super) struct Zeroings {
+    pub(super) parts: RangeSuperset,
+    /// Advances when `parts` grows.
+    pub(super) version: u64,
+    /// The running requests that hold the inode lock, and the probes that wait for it.
+    pub(super) lock_holders: usize,
+    pub(super) probes: usize,
+}
+
+impl Zeroings {
+    /// Settles the zeroings that were over at `version`, unless further ones have followed.
+    pub(super) fn settle(&mut self, version: u64) {
+        if self.version == version {
+            self.parts = RangeSuperset::default();
+        }
+    }
+}
+
 #[derive(Debug, Default)]
 pub(crate) struct CachedFile {
     pub(super) cached: RangeSuperset,
@@ -38,6 +57,8 @@ pub(crate) struct CachedFile {
     pub(super) is_writable: bool,
     /// The kernel has written back a mapping.
     pub(super) has_writeback: bool,
+    /// The holes in writable pages that `holes` has counted, less what was written back since.
+    pub(super) hole_bytes: u64,
     /// The numbers of open file descriptions, of those that can write, and of the writers that can also be mapped.
     pub(super) opens: usize,
     pub(super) writers: usize,
@@ -58,6 +79,11 @@ pub(crate) struct CachedFile {
     pub(super) overtaking_writes: usize,
     /// Tasks that are invalidating pages. GETATTR waits for them, so that readers wait without holding a page.
     pub(super) invalidators: usize,
+    /// The page that a READ has last filled only in part, and whether something has kept a reference to such a page.
+    pub(super) last_page: Option<Range<u64>>,
+    pub(super) is_last_page_pinned: bool,
+    /// Until then, a reader may hold a page that lies wholly beyond the end of the file.
+    pub(super) zero_pages_until: CacheTime,
     pub(super) refills: Refills,
     /// The writable pages that READs may have brought up to date.
     pub(super) filled: RangeSuperset,
@@ -92,7 +118,7 @@ impl CachedFile {
             && self.parked.is_empty()
             && self.withdrawn.is_empty()
             && self.parallel_writes.is_empty()
-            && self.zeroings.is_idle()
+            && self.zeroings.lock_holders + self.zeroings.probes == 0
             && self.opens + self.writers + self.stale_tails + self.invalidations + self.invalidators + self.exposures
                 == 0
     }
@@ -117,14 +143,6 @@ impl CachedFile {
         let around = size.saturating_sub(1)..size.min(ALL.end).next_multiple_of(FOLIO_MAX_BYTES);
         let filled = self.filled.within(&around).find(|part| part.start == around.start);
         size..filled.map_or(pages_of(&(size..size)).end, |part| part.end)
-    }
-
-    /// Records that a reply to `shrinker` may lower `i_size` to `size`. The kernel zeroes the rest of that folio.
-    pub(crate) fn note_shrinking(&mut self, requester: &Requester, size: u64, shrinker: Shrinker) {
-        let rest = self.rest_of_folio(size);
-        if self.mappers > 0 && !rest.is_empty() {
-            self.zeroings.note_shrinking(requester, rest, shrinker);
-        }
     }
 
     pub(super) fn end_stale_tail(&mut self) {

@@ -14,14 +14,13 @@ use futures_util::future::OptionFuture;
 
 use super::STUCK_AFTER;
 use super::file::{CachedFile, ParkedRead};
+use super::ranges::ALL;
 use crate::coherence::cache::{KernelCache, POLL};
 use crate::coherence::kernel::{Action, Kernel};
 use crate::coherence::probes::WARN_AFTER;
+use crate::coherence::timeouts::CALL_MAX;
 
 pub(super) const STUCK_AFTER_MAX: Duration = Duration::from_secs(1);
-/// How long to wait for the inode lock. A holder that takes longer and is not truncating is waiting for a peer, and
-/// holds back no writeback.
-const SYNC_MAX: Duration = Duration::from_secs(1);
 
 /// An invalidation of `range`. It parks the file's new READs until it is dropped.
 #[derive(Debug)]
@@ -33,6 +32,8 @@ pub struct PageInvalidation {
     /// The requester holds no inode lock, so the invalidation may wait for that lock, and with it for the writeback
     /// that the kernel holds back.
     pub(in super::super) passes_inode_lock: bool,
+    /// A reader may hold the partial last page, and the file may grow afterwards.
+    pub(in super::super) spares_last_page: bool,
     /// `range` is in `CachedFile::excluded`.
     pub(super) is_excluding: bool,
 }
@@ -51,7 +52,12 @@ impl PageInvalidation {
         let node = self.node;
         let _invalidator = Invalidator::new(cache, node);
         let mut stuck_after = STUCK_AFTER;
+        let mut spares_last_page = self.spares_last_page && !mutant!(DropHeldPage);
         while !self.is_complete() {
+            spares_last_page = spares_last_page && self.drop_last_page().await;
+            if self.spares_last_page {
+                self.outlast_zero_pages().await;
+            }
             let begin =
                 |file: &mut CachedFile| file.invalidating.is_none().then(|| file.begin_notification(&self.range));
             match cache.with_file(node, begin).flatten() {
@@ -105,6 +111,7 @@ impl PageInvalidation {
         );
         let mut notified = std::pin::pin!(cache.while_serving(async {
             let disturbance = cache.disturb(node);
+            let _dropped = disturbance.as_ref().map(|_| cache.drop_pinned(node));
             if let Some(disturbance) = &disturbance {
                 disturbance.await_replies().await;
             }
@@ -152,7 +159,18 @@ impl PageInvalidation {
             // `fs-core` starts invalidations too. The probe may find the inode among the thread's descriptors.
             let requester = Requester::new(fuse::polled::thread(), Intent::default());
             let mut passed = std::pin::pin!(cache.probe(&requester, node, Action::PassInodeLock));
-            while cache.clock.timeout(SYNC_MAX, &mut passed).await.is_none() && cache.is_truncating(node) {}
+            // A request that is being served holds the lock instead, and may be waiting for this invalidation.
+            let mut until = cache.now() + CALL_MAX;
+            let is_served = || cache.size_matches(node, |size| size.is_serving() || size.direct_writes > 0);
+            while cache.clock.timeout(STUCK_AFTER, &mut passed).await.is_none() {
+                if cache.is_truncating(node) {
+                    until = cache.now() + CALL_MAX;
+                } else if cache.now() >= until || is_served() && !mutant!(AwaitServedWrite) {
+                    break;
+                }
+                // The holder may be a direct write, which waits in the kernel for the pages of its own range.
+                cache.admit_parked(node, &ALL);
+            }
             OptionFuture::from(kernel.await_writeback(node, range)).await;
         }
     }

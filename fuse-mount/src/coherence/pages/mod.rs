@@ -15,15 +15,17 @@
 //! * Read-only pages are invalidated before the first writer opens the file. So a node that waits for the exclusive
 //!   glock has no pages that a demotion would wait for.
 //!
-//! `state`, `file` and `zeroed_parts` hold the state, and `requests` has the entry points for READ and WRITE. `reading`
+//! `state` and `file` hold the state, and `requests` has the entry points for READ and WRITE. `reading`
 //! admits READs, `invalidation` invalidates pages, and `freeze` does so for a freeze. `write_through`, `zeroing`,
-//! `zeroed_writes`, `destination` and `direct_writes` each guard against one kind of race.
+//! `zeroed_writes`, `last_page`, `holes`, `destination` and `direct_writes` each guard against one kind of race.
 
 mod destination;
 mod direct_writes;
 mod file;
 mod freeze;
+mod holes;
 mod invalidation;
+mod last_page;
 mod mappings;
 mod ranges;
 mod reading;
@@ -32,7 +34,6 @@ mod state;
 #[cfg(test)]
 mod tests;
 mod write_through;
-mod zeroed_parts;
 mod zeroed_writes;
 mod zeroing;
 
@@ -67,6 +68,10 @@ impl CacheTable {
         self.inodes.get(&node)?.file.as_deref()
     }
 
+    pub(super) fn has_one_open(&self, node: FuseNodeId) -> bool {
+        self.file(node).is_some_and(|file| file.opens == 1)
+    }
+
     /// Runs `work` on the file's record, which is created if necessary. Its second argument says whether the volume is
     /// frozen.
     fn with_file<T>(&mut self, node: FuseNodeId, work: impl FnOnce(&mut CachedFile, bool) -> T) -> T {
@@ -74,6 +79,9 @@ impl CacheTable {
         let file = self.track(node).file.get_or_insert_default();
         let result = work(file, is_frozen);
         file.is_writable &= file.has_pages();
+        if !file.has_pages() {
+            file.hole_bytes = 0;
+        }
         file.check(node);
         self.drop_unused(node);
         result
@@ -95,7 +103,7 @@ impl KernelCache {
         self.table.lock().file(node).is_some_and(condition)
     }
 
-    async fn wait_until(&self, condition: impl Fn(&CacheTable) -> bool) {
+    pub(super) async fn wait_until(&self, condition: impl Fn(&CacheTable) -> bool) {
         loop {
             let changed = self.changed.notified();
             if condition(&self.table.lock()) {
@@ -132,7 +140,27 @@ impl KernelCache {
     }
 
     pub(super) fn is_open(&self, node: FuseNodeId) -> bool {
-        self.table.lock().inodes.get(&node).is_some_and(|inode| inode.is_open())
+        self.table.lock().is_open(node)
+    }
+
+    pub(super) fn is_frozen(&self) -> bool {
+        self.table.lock().pages.is_frozen
+    }
+
+    pub(super) fn is_invalidating(&self, node: FuseNodeId) -> bool {
+        self.file_matches(node, |file| file.invalidating.is_some())
+    }
+
+    /// Whether a READ has the page at `offset` locked.
+    pub(super) fn has_read_of(&self, node: FuseNodeId, offset: u64) -> bool {
+        self.file_matches(node, |file| {
+            let parked = file.parked.iter().map(|parked| &parked.range);
+            file.reading.iter().chain(&file.withdrawn).chain(parked).any(|read| read.contains(&offset))
+        })
+    }
+
+    pub(super) fn has_reads(&self, node: FuseNodeId) -> bool {
+        self.file_matches(node, |file| !file.reading.is_empty() || !file.withdrawn.is_empty())
     }
 
     pub(super) fn has_writers(&self, node: FuseNodeId) -> bool {
@@ -140,8 +168,10 @@ impl KernelCache {
     }
 
     /// Records that the kernel is writing back a mapping.
-    fn note_writeback(&self, node: FuseNodeId) {
-        self.with_file(node, |file| file.has_writeback = true);
+    fn note_writeback(&self, node: FuseNodeId, len: u64) {
+        self.with_file(node, |file| {
+            (file.has_writeback, file.hole_bytes) = (true, file.hole_bytes.saturating_sub(len))
+        });
         drop(self.disturb(node));
     }
 
@@ -196,7 +226,9 @@ impl KernelCache {
         };
         let add = || self.table.lock().with_file(node, add);
         if !add() {
-            let invalidation = self.exclude(node, ALL).await;
+            let mut invalidation = self.begin_invalidation(node, ALL, false);
+            invalidation.spares_last_page = !self.table.lock().has_one_open(node);
+            invalidation.exclude().await;
             while !add() {
                 invalidation.invalidate_after_reads().await;
             }
@@ -210,22 +242,23 @@ impl KernelCache {
             file.writers = file.writers.saturating_sub(usize::from(is_writer));
             file.mappers = file.mappers.saturating_sub(usize::from(can_map));
             if file.mappers == 0 {
-                file.zeroings.clear();
+                file.zeroings.settle(file.zeroings.version);
             }
         });
         if table.with_file(node, |file, _| file.mappers == 0) {
-            table.pages.direct_reads.disturbed_files.remove(&node);
+            table.pages.direct_reads.forget(node);
         }
         if let Some(inode) = table.inodes.get_mut(&node).filter(|inode| !inode.is_open())
             && let Some(cached) = &mut inode.attributes
         {
-            cached.size.note_last_close();
+            cached.size.note_no_writer(false);
         }
     }
 
     /// Invalidates `range`, and keeps it out of the page cache until the result is dropped.
-    async fn exclude(self: &Arc<Self>, node: FuseNodeId, range: Range<u64>) -> PageInvalidation {
+    pub(super) async fn exclude(self: &Arc<Self>, node: FuseNodeId, range: Range<u64>) -> PageInvalidation {
         let mut invalidation = self.begin_invalidation(node, pages_of(&range), false);
+        invalidation.spares_last_page = self.table.lock().has_readers(node);
         invalidation.exclude().await;
         invalidation
     }
@@ -246,17 +279,6 @@ impl KernelCache {
             drop(invalidation);
             cache.update_file(node, CachedFile::end_stale_tail);
         });
-    }
-
-    /// Invalidates the last page after a truncation to `size`. The kernel does not truncate its pages if its outdated
-    /// `i_size` already equals `size`, so that page would keep the data that a peer had appended. If the page is dirty,
-    /// its invalidation ends only after the reply.
-    async fn drop_truncated_page(self: &Arc<Self>, node: FuseNodeId, size: u64) {
-        let page = pages_of(&(size..size));
-        if self.note_truncation(node, size) && !page.is_empty() && self.has_cached(node, &page) {
-            self.spawn_tail_invalidation(node, size, true);
-            self.clock.timeout(YIELD_MAX, self.await_tail(node)).await;
-        }
     }
 
     fn has_stale_tail(&self, node: FuseNodeId) -> bool {
@@ -303,6 +325,7 @@ impl KernelCache {
             range,
             keeps_readable,
             passes_inode_lock: false,
+            spares_last_page: false,
             is_excluding: false,
         }
     }

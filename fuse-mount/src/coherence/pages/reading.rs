@@ -12,10 +12,14 @@ use tokio::sync::oneshot;
 use super::file::{CachedFile, ParkedRead};
 use super::ranges::overlap;
 use crate::coherence::cache::KernelCache;
-use crate::coherence::timeouts::{CacheTime, READ_MAX, YIELD_MAX};
+use crate::coherence::size::KernelSize;
+use crate::coherence::timeouts::{READ_MAX, YIELD_MAX};
 
-/// Longer than a READ's waits for `i_size`, each of which ends after `READ_MAX` with a result that a repetition lacks.
+/// Longer than a READ's waits for a raise, each of which ends within a second with a result that a repetition lacks.
 const OVERDUE_AFTER: Duration = READ_MAX.saturating_mul(2);
+
+/// Long enough for a blocked invalidation to notice the READ and skip its pages.
+const WITHDRAWN_FOR: Duration = Duration::from_millis(4);
 
 /// A READ for the page cache that is being served.
 #[derive(Debug)]
@@ -56,7 +60,7 @@ impl AdmittedRead {
 
     /// *Withdraws* this READ: its data is discarded, and it must begin again. Its pages are still empty, so
     /// invalidations skip them meanwhile.
-    pub(super) async fn withdraw(self) {
+    pub(super) async fn withdraw(self, pause: Duration) {
         let (cache, node, range) = (Arc::clone(&self.cache), self.node, self.range.clone());
         cache.with_file(node, |file| {
             file.note_empty(&range);
@@ -64,24 +68,32 @@ impl AdmittedRead {
         });
         let _withdrawn = WithdrawnRead { cache: &cache, node, range };
         drop(self);
-        cache.clock.sleep(YIELD_MAX).await;
+        cache.clock.sleep(pause).await;
     }
 
-    /// Withdraws a READ that a local resize has kept from its reply `since` then. The resize may be waiting for a
-    /// demotion, and that for the invalidation of these pages.
+    /// Withdraws a READ that has found `i_size` in excess, and adds the pause to `waited`. The call that lowers it may
+    /// be waiting for an invalidation of these pages.
     ///
     /// # Errors
-    /// `EINTR` after `READ_MAX`, because the resize may be waiting in the kernel for these pages. The error unlocks
-    /// them. The kernel repeats a readahead once, and then passes the error to the process.
-    pub(super) async fn yield_to_resize(self, since: CacheTime) -> Result<(), Errno> {
-        if self.cache.now() >= since + READ_MAX {
+    /// `EINTR` if a report has not lowered it either. The error unlocks the pages. The kernel repeats a readahead once,
+    /// and then passes the error to the process.
+    pub(super) async fn yield_to_lowering(self, waited: &mut Duration) -> Result<(), Errno> {
+        let (cache, node) = (&self.cache, self.node);
+        let report_delay =
+            if cache.size_matches(node, KernelSize::is_probing) { YIELD_MAX } else { cache.report_delay(node) };
+        if *waited >= report_delay {
+            cache.lower_by_report(node);
+        }
+        if *waited >= report_delay + READ_MAX {
             let inode = self.node.0;
-            tracing::warn!(inode, "a read races with a peer's truncation and a local resize; it gets EINTR");
+            tracing::warn!(
+                inode,
+                "the kernel has not accepted a smaller size in time; a read gets EINTR and can be repeated"
+            );
             return Err(Errno::INTR);
         }
-        if !mutant!(InvalidateWithdrawnPages) {
-            self.withdraw().await;
-        }
+        *waited += WITHDRAWN_FOR;
+        self.withdraw(WITHDRAWN_FOR).await;
         Ok(())
     }
 }
@@ -153,7 +165,7 @@ impl KernelCache {
     }
 
     /// Admits the parked READs that overlap `range`, except those that the file withholds.
-    pub(super) fn admit_parked(self: &Arc<Self>, node: FuseNodeId, range: &Range<u64>) {
+    pub(crate) fn admit_parked(self: &Arc<Self>, node: FuseNodeId, range: &Range<u64>) {
         let mut undelivered = Vec::new();
         self.table.lock().with_file(node, |file, is_frozen| {
             for parked in std::mem::take(&mut file.parked) {

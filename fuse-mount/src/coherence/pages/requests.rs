@@ -5,9 +5,10 @@
 
 use std::ops::Range;
 use std::sync::Arc;
+use std::time::Duration;
 
 use fs_core::fs::ReadData;
-use fs_core::ops::data::{PageUse, ReadKind};
+use fs_core::ops::data::{PageUse, ReadKind, WriteRequest, Written};
 use fs_core::types::addr::InodeNo;
 use fs_core::types::attr::{Caller, WriteFlags};
 use fuse::requester::AccessMode;
@@ -17,11 +18,16 @@ use super::invalidation::PageInvalidation;
 use super::ranges::ALL;
 use super::reading::AdmittedRead;
 use super::zeroed_writes::InodeLockHolder;
-use crate::coherence::attributes::{CachedAttributes, SizeEffect, UpdateGuard};
-use crate::coherence::cache::{CacheMode, KernelCache};
+use crate::coherence::attributes::UpdateGuard;
+use crate::coherence::cache::KernelCache;
 use crate::coherence::kernel::Destination;
-use crate::coherence::kernel_versions::MmapSupport;
+use crate::coherence::policy::MmapSupport;
+use crate::coherence::size::{CallKind, KernelSize, Sample, SizeEffect};
+use crate::coherence::timeouts::YIELD_MAX;
 use crate::coherence::{CachePolicy, Coherence};
+
+/// The kernel ends a direct request after 256 pages of the caller's buffers, each of which has at least one byte.
+const SPLIT_APPEND_MIN_BYTES: usize = 256;
 
 fn unless_direct(requester: &Requester, kind: ReadKind) -> ReadKind {
     if requester.intent.is_direct { ReadKind::Direct } else { kind }
@@ -35,6 +41,31 @@ pub(crate) struct Overwrite<'a> {
     invalidation: Option<PageInvalidation>,
     update: Option<UpdateGuard<'a>>,
     _lock: Option<InodeLockHolder<'a>>,
+}
+
+impl Overwrite<'_> {
+    /// Passes a new size to the kernels of all nodes. The change has left the file with at least `size`, and the local
+    /// kernel will raise `i_size` to `end` by itself.
+    pub(crate) async fn finish(mut self, requester: &Requester, end: u64, size: u64) {
+        // A write with `O_DIRECT` can hold no inode lock, so a write-through may have cached the range again.
+        if let Some(invalidation) = self.invalidation.take() {
+            invalidation.invalidate_after_reads().await;
+        }
+        if let Some((cache, update)) = self.coherence.shared().zip(self.update.as_mut()) {
+            cache.spread_growth(requester, self.node, (update.kind, update.before), end, size).await;
+            // The kernel applies the parts of an asynchronous write only if all have succeeded.
+            update.effect = (!requester.intent.is_direct).then_some(SizeEffect::AtLeast(end));
+        }
+    }
+
+    /// As [`Overwrite::finish`], for a request that does not tell the size. `end` is `None` if it has failed.
+    pub(crate) async fn finish_by_reading(self, requester: &Requester, ino: InodeNo, end: Option<u64>) {
+        if self.update.is_some()
+            && let Ok(attr) = self.coherence.fs.getattr(ino).await
+        {
+            self.finish(requester, end.unwrap_or(0).min(attr.size_bytes), attr.size_bytes).await;
+        }
+    }
 }
 
 impl Drop for Overwrite<'_> {
@@ -57,13 +88,6 @@ impl Coherence {
         }
     }
 
-    /// Await this between a truncation and its reply.
-    pub(crate) async fn after_truncation(&self, node: FuseNodeId, size: u64) {
-        if let Some(cache) = self.shared() {
-            cache.drop_truncated_page(node, size).await;
-        }
-    }
-
     /// Serves READ.
     pub(crate) async fn read(
         &self,
@@ -82,7 +106,7 @@ impl Coherence {
             return self.read_directly(requester, cache, ino, range, len).await;
         }
         let node = FuseNodeId(ino.get());
-        let mut blocked_since = None;
+        let (mut waited, mut has_reserved) = (Duration::ZERO, false);
         loop {
             let reading = cache.begin_read(requester, node, range.clone()).await?;
             // A read-only open has counted as an access already.
@@ -92,38 +116,63 @@ impl Coherence {
                 true => PageUse::Change,
                 false => PageUse::Read,
             };
-            let data = self.fs.read_pages(ino, offset, len, usage).await?;
+            let sample = cache.sample(node);
+            let mut data = self.fs.read_pages(ino, offset, len, usage).await?;
+            if reading.is_writable && !std::mem::replace(&mut has_reserved, true) {
+                self.reserve_holes(requester, cache, ino, (offset, &data)).await?;
+            }
             let is_ready = tokio::select! {
                 biased;
-                is_ready = self.prepare_read_reply(requester, &reading, ino, &data) => Some(is_ready?),
+                is_ready = self.prepare_read_reply(requester, &reading, (ino, &mut data, sample)) => Some(is_ready?),
                 () = reading.until_overdue() => None,
             };
             match is_ready {
-                Some(true) => return Ok(data),
-                Some(false) => reading.yield_to_resize(*blocked_since.get_or_insert(cache.now())).await?,
-                None => reading.withdraw().await,
+                Some(true) => {
+                    let end = offset.saturating_add(data.len() as u64);
+                    if end < range.end {
+                        cache.note_short_read(node, &range, end);
+                        // Until the reply, the page is in the cache but cannot be seen there.
+                        requester.keep_until_reply(Box::new(reading));
+                    }
+                    return Ok(data);
+                }
+                Some(false) => {
+                    // A call that waits for its reply waits for no page.
+                    if cache.size_matches(node, KernelSize::is_serving) {
+                        waited = Duration::ZERO;
+                    }
+                    reading.yield_to_lowering(&mut waited).await?;
+                }
+                None => reading.withdraw(YIELD_MAX).await,
             }
         }
     }
 
-    /// Waits until the kernel's `i_size` fits `data`. Returns false if a local resize prevents that.
+    /// Waits until the kernel's `i_size` fits `data`. Returns false if it is in excess.
     async fn prepare_read_reply(
         &self,
         requester: &Requester,
         reading: &AdmittedRead,
-        ino: InodeNo,
-        data: &[u8],
+        (ino, data, sample): (InodeNo, &mut ReadData, Sample),
     ) -> Result<bool, Errno> {
         let AdmittedRead { cache, node, range, is_writable } = reading;
         let end = range.start.saturating_add(data.len() as u64);
-        cache.note_read(*node, end);
-        if end < range.end && !cache.short_read(requester, &self.fs, ino, end).await? {
+        if end < range.end {
+            cache.with_size(*node, |size, _| size.observe_eof(sample, end));
+        }
+        // The kernel must get the whole of a change, and not only the part that this READ has found.
+        if !data.is_empty() && cache.size_matches(*node, |size| size.high() < end) {
+            let found = if end < range.end { end } else { self.fs.getattr(ino).await?.size_bytes };
+            cache.with_size(*node, |size, floor| size.observe(sample, found, floor));
+        }
+        let covered = if data.is_empty() { Some(end) } else { cache.cover(*node, end).await };
+        let Some(covered) = covered else { return Ok(false) };
+        if covered < range.end && !mutant!(SkipShortRead) && !cache.fits(requester, *node, covered).await? {
             return Ok(false);
         }
-        if *is_writable {
-            cache
-                .prepare_writable_read(requester, &self.fs, ino, (range.start, data), self.may_write_through())
-                .await?;
+        data.truncate(usize::try_from(covered.saturating_sub(range.start)).unwrap_or(usize::MAX));
+        if *is_writable && self.page_policy().may_write_through() {
+            cache.guard_against_gap(requester, *node, (range.start, data)).await?;
         }
         Ok(true)
     }
@@ -137,10 +186,9 @@ impl Coherence {
         len: u32,
     ) -> Result<ReadData, Errno> {
         let node = FuseNodeId(ino.get());
+        let began = self.ticket();
         // A kernel that can map a direct open writes the range back itself.
-        if cache.kernel().is_some_and(|it| MmapSupport::of(it.protocol()) != MmapSupport::Direct)
-            && !mutant!(ReadPastStores)
-        {
+        if self.page_policy().mappings != MmapSupport::Direct && !mutant!(ReadPastStores) {
             cache.write_back_mappings(node, &range).await;
         }
         let data = self
@@ -152,7 +200,7 @@ impl Coherence {
         if cache.has_lost_buffer(requester, node, range.start, data.len()).await {
             return Err(Errno::INTR);
         }
-        let Some(destinations) = cache.destinations(requester, node, range.start, data.len()).await else {
+        let Some(destinations) = cache.destinations(requester, node, range.start, data.len(), began).await? else {
             return Ok(data);
         };
         for Destination { ino, offset, part } in destinations {
@@ -212,20 +260,27 @@ impl Coherence {
     }
 
     /// Begins a request that may extend the file to `end`, and that changes `excluded` without going through the page
-    /// cache.
+    /// cache. [`Overwrite::finish`] must follow if it has changed the file.
     pub(crate) async fn begin_overwrite(
         &self,
         requester: &Requester,
         node: FuseNodeId,
-        end: u64,
+        (kind, end): (CallKind, u64),
         excluded: Option<Range<u64>>,
     ) -> Overwrite<'_> {
-        // A write with `O_DIRECT` may be asynchronous, and then holds no inode lock.
+        // A write with `O_DIRECT` may be asynchronous, and then holds the inode lock only if it appends.
         let lock = if requester.intent.is_direct { None } else { self.hold_inode_lock(node) };
+        let kind = Some(kind).filter(|kind| *kind != CallKind::Write || !requester.intent.is_direct);
         let mut update = None;
         if let Some(cache) = self.shared() {
+            if kind.is_some() {
+                cache.yield_to_probes_of_peers(node).await;
+            }
             cache.yield_to_barrier(node).await;
-            update = Some(cache.begin_update(requester, node, SizeEffect::AtLeast(end)));
+            update = Some(cache.begin_update(requester, node, kind, end));
+            if matches!(kind, Some(CallKind::Append { may_continue: true } | CallKind::Allocate)) {
+                cache.yield_to_demotion(node).await;
+            }
         }
         let mut invalidation = None;
         if let Some(range) = excluded {
@@ -249,10 +304,14 @@ impl Coherence {
         flags: WriteFlags,
         process: Process,
     ) -> Result<u32, Errno> {
-        // Without peers the kernel knows the end of the file, and may send the parts of one append concurrently.
-        let flags = WriteFlags { append: flags.append && self.mode.is_shared(), ..flags };
         let node = FuseNodeId(ino.get());
         let end = offset.saturating_add(data.len() as u64);
+        // Without peers the kernel knows the end of the file, and may send the parts of one append concurrently.
+        let is_position = |cache: &Arc<KernelCache>| cache.size_matches(node, |size| !size.is_append(offset));
+        let flags = WriteFlags {
+            append: flags.append && self.shared().is_none_or(|it| !is_position(it)) && self.mode.is_shared(),
+            ..flags
+        };
         if flags.from_cache {
             return self.write_back(requester, ino, offset..end, data, flags).await;
         }
@@ -261,48 +320,50 @@ impl Coherence {
         let cached = self.shared().filter(|_| requester.intent.is_write_through);
         let excluded = cached.is_none().then_some(if flags.append { ALL } else { offset..end });
         let is_parallel = requester.intent.is_direct && self.has_parallel_writes();
-        let _parallel =
-            self.shared().filter(|_| is_parallel).map(|cache| cache.begin_parallel_write(requester, node, end));
-        let mut guard = self.begin_overwrite(requester, node, end, excluded).await;
+        let _parallel = self.shared().filter(|_| is_parallel).map(|cache| cache.begin_parallel_write(requester, node));
+        let call = if flags.append {
+            (CallKind::Append { may_continue: cached.is_some() || data.len() >= SPLIT_APPEND_MIN_BYTES }, u64::MAX)
+        } else {
+            (CallKind::Write, end)
+        };
+        let guard = self.begin_overwrite(requester, node, call, excluded).await;
+        let request = WriteRequest { ino, flags, caller: process.caller, is_cached: false };
         let written = match cached {
             Some(cache) if !mutant!(LoseWrittenPages) => {
-                self.write_through(requester, cache, ino, (offset, data), flags, process.caller).await
+                self.write_through(requester, cache, request, (offset, data)).await
             }
-            _ => self.fs.write(ino, offset, data, flags, process.caller).await.map_err(Errno::from),
+            _ => self.fs.write_as(request, offset, data).await.map_err(Errno::from),
         };
+        let size = written
+            .ok()
+            .filter(|it| it.len > 0)
+            .map(|it| if flags.append { it.size_bytes } else { offset + u64::from(it.len) });
         let written = match written {
-            Ok(len) if is_data_sync => self.fs.fdatasync(ino).await.map(|()| len).map_err(Errno::from),
-            written => written,
+            Ok(written) if is_data_sync => self.fs.fdatasync(ino).await.map(|()| written.len).map_err(Errno::from),
+            written => written.map(|written| written.len),
         };
+        // The kernel counts from the offset that it has sent, also for an append.
+        let reached = offset.saturating_add(written.unwrap_or(0).into());
         if let Some(cache) = cached {
-            let unwritten = offset.saturating_add(written.unwrap_or(0).into())..end;
-            cache.save_stores(node, unwritten.clone()).await;
-            cache.discard_unwritten(node, &unwritten);
+            cache.save_stores(node, reached..end).await;
+            cache.discard_unwritten(node, &(reached..end));
         }
-        // An asynchronous write holds no inode lock, so a write-through may have cached the range again.
-        if let Some(invalidation) = guard.invalidation.take() {
-            invalidation.invalidate_after_reads().await;
-            let cache = Arc::clone(&invalidation.cache);
-            drop(invalidation);
-            // A later refresh must not repeat a size from before this write.
-            cache.with_attributes(node, CachedAttributes::count_reply);
-            cache.await_refreshes(node).await;
+        if let Some(size) = size {
+            guard.finish(requester, if reached > offset { reached } else { 0 }, size).await;
         }
-        match (&written, &self.policy, self.kernel.get()) {
-            // The kernel counts from the offset that it sent, also for an append.
-            (Ok(len), ..) if offset.saturating_add((*len).into()) == end => {
-                if let Some(update) = guard.update.take() {
-                    update.succeeded(SizeEffect::AtLeast(end));
-                }
-            }
-            // The kernel turns a short asynchronous write into EIO.
-            _ if self.mode.is_shared() => self.failed_writes.expect_truncation(node, process),
-            (Err(_), CachePolicy::Unshared(unshared), Some(kernel)) => {
-                unshared.write_failed(&**kernel, node, offset..end)
-            }
-            _ => {}
+        // The kernel turns a short asynchronous write into EIO.
+        if written.is_err() || reached < end && self.mode.is_shared() {
+            self.note_failed_write(node, offset..end, process);
         }
         written
+    }
+
+    fn note_failed_write(&self, node: FuseNodeId, range: Range<u64>, process: Process) {
+        match (&self.policy, self.kernel.get()) {
+            _ if self.mode.is_shared() => self.failed_writes.expect_truncation(node, process),
+            (CachePolicy::Unshared(unshared), Some(kernel)) => unshared.write_failed(&**kernel, node, range),
+            _ => {}
+        }
     }
 
     /// Drops pages in the background, such as those of a write-through that fails without having been executed.
@@ -316,12 +377,10 @@ impl Coherence {
         &self,
         requester: &Requester,
         cache: &Arc<KernelCache>,
-        ino: InodeNo,
+        request: WriteRequest,
         (offset, data): (u64, Vec<u8>),
-        flags: WriteFlags,
-        caller: Caller,
-    ) -> Result<u32, Errno> {
-        let node = FuseNodeId(ino.get());
+    ) -> Result<Written, Errno> {
+        let (node, flags) = (FuseNodeId(request.ino.get()), request.flags);
         let beyond_size =
             cache.cached_beyond_size(requester, node, &(offset..offset.saturating_add(data.len() as u64))).await?;
         let restored =
@@ -332,12 +391,7 @@ impl Coherence {
             write.mark_suspect();
         }
         let _admitted = cache.admit_write(node).await?;
-        Ok(self.fs.write_through(ino, offset, restored.unwrap_or(data), flags, caller).await?)
-    }
-
-    pub(super) fn may_write_through(&self) -> bool {
-        let mappings = self.kernel.get().map(|kernel| MmapSupport::of(kernel.protocol()));
-        self.caches_read_write && self.mode == CacheMode::Cached || mappings == Some(MmapSupport::WriteThrough)
+        Ok(self.fs.write_as(WriteRequest { is_cached: true, ..request }, offset, restored.unwrap_or(data)).await?)
     }
 
     /// Serves the writeback of a mapping.
@@ -357,29 +411,22 @@ impl Coherence {
                 return Ok(self.fs.write_back(ino, range.start, data, flags).await?.len);
             }
         };
-        cache.note_writeback(node);
-        if self.may_write_through() {
+        cache.note_writeback(node, range.end - range.start);
+        if self.page_policy().may_write_through() {
             cache.note_zeroed_tail(node, range.end);
         }
         if !cache.covers_writeback(node, &range).await {
-            if self.may_write_through() && cache.precedes_write_through(node, &range).await {
+            if self.page_policy().may_write_through() && cache.precedes_write_through(node, &range).await {
                 let _admitted = cache.admit_write(node).await?;
-                return Ok(self.fs.write_through(ino, range.start, data, flags, Caller::default()).await?);
+                let request = WriteRequest { ino, flags, caller: Caller::default(), is_cached: true };
+                return Ok(self.fs.write_as(request, range.start, data).await?.len);
             }
             tracing::warn!(inode = ino.get(), "mmap writeback arrived after glock demotion; data not written (EIO)");
             return Err(Errno::IO);
         }
         let is_complete = cache.restore_writeback(&self.fs, ino, range.start, &mut data).await?;
         let written = self.fs.write_back(ino, range.start, data, flags).await?;
-        // Writeback ends inside a page only at the kernel's `i_size`. The kernel zeroes the rest of that page, where a
-        // peer has appended, so the page is stale.
-        if !range.end.is_multiple_of(rustix::param::page_size() as u64)
-            && range.end < written.size_bytes
-            && !mutant!(KeepStaleTail)
-        {
-            cache.invalidate_tail(node, range.end - 1);
-        }
-        if self.may_write_through() {
+        if self.page_policy().may_write_through() {
             cache.settle_zeroings(requester, node).await;
         }
         if is_complete { Ok(written.len) } else { Err(Errno::IO) }

@@ -9,21 +9,14 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use fs_core::types::attr::Timestamp;
 use fuse::{FuseNodeId, Requester};
 
 use super::STUCK_AFTER;
 use super::file::{CachedFile, Refills};
 use super::invalidation::{Invalidator, PageInvalidation};
 use super::ranges::{overlap, pages_of};
-use crate::coherence::attributes::CachedAttributes;
 use crate::coherence::cache::KernelCache;
-use crate::coherence::kernel_versions::MmapSupport;
 use crate::coherence::timeouts::YIELD_MAX;
-
-/// Reading this much again costs about as much as one GETATTR.
-const BYTES_PER_REPEAT: u64 = 64 << 10;
-const REPEATS_MAX: u64 = 4096;
 
 /// A write-through whose pages hold its data or are absent. No READ refills them until this is dropped.
 #[derive(Debug)]
@@ -44,18 +37,6 @@ enum WriteThroughStep {
 }
 
 impl KernelCache {
-    /// Returns the mtime that lets a GETATTR keep the cached pages; `None` if it gets the current mtime.
-    ///
-    /// The kernel sends GETATTR before the first read after a write, and drops all pages if the mtime has changed. So
-    /// that request gets the previous mtime and no timeout, until the GETATTRs since the last write have cost as much
-    /// as reading the pages again.
-    pub(in super::super) fn mtime_of_pages(&self, requester: &Requester, node: FuseNodeId) -> Option<Timestamp> {
-        if !requester.intent.is_for_size || !self.file_matches(node, |file| file.is_writable) {
-            return None;
-        }
-        self.with_attributes(node, CachedAttributes::repeat_mtime)?
-    }
-
     /// Drops the pages of a failed write-through, whether or not the glock covers them. Some kernels would keep
     /// showing its data. Cached reads wait for that in their GETATTR.
     pub(in super::super) fn discard_unwritten(self: &Arc<Self>, node: FuseNodeId, range: &Range<u64>) {
@@ -84,9 +65,6 @@ impl KernelCache {
             self.clock.sleep(STUCK_AFTER * 100).await;
         }
         let end = offset.saturating_add(data.len() as u64);
-        self.with_attributes(node, |cached| {
-            cached.set_mtime_repeats((cached.read_end() / BYTES_PER_REPEAT).min(REPEATS_MAX))
-        });
         let pages = pages_of(&(offset..end));
         let last = pages_of(&(end.saturating_sub(1)..end));
         let invalidation = self.begin_invalidation(node, pages.clone(), false);
@@ -183,10 +161,7 @@ impl KernelCache {
     /// Whether the kernel has the pages of a writeback that the glock does not cover. No READ has filled them, so they
     /// belong to a write-through of whole pages, which waits for this writeback before it sends its request.
     pub(super) async fn precedes_write_through(&self, node: FuseNodeId, range: &Range<u64>) -> bool {
-        let kernel = self.kernel().filter(|_| !mutant!(RefuseEarlyWriteback));
-        let Some(kernel) = kernel.filter(|it| MmapSupport::of(it.protocol()) != MmapSupport::ReadOnly) else {
-            return false;
-        };
+        let Some(kernel) = self.kernel().filter(|_| !mutant!(RefuseEarlyWriteback)) else { return false };
         kernel.retrieve(node, range.clone()).await.len() as u64 == range.end - range.start
     }
 

@@ -1,7 +1,7 @@
 //! Detects write-throughs whose data the kernel has zeroed before the daemon could read it.
 //!
 //! The kernel copies a write into its page, unlocks that if it is up to date, and sends the request from the page. In
-//! between, a writeback or a thread that applies a smaller size can zero the folio beyond `i_size`. The daemon restores
+//! between, a writeback can zero the folio beyond `i_size`. The daemon restores
 //! such zeroes from the writer's buffer. splice(2), sendfile(2), copy_file_range(2) and io_uring have no buffer that it
 //! can read, so their zeroes are genuine only if no zeroing can have followed the copy.
 //!
@@ -11,7 +11,6 @@
 //!
 //! The daemon learns of a writeback only from its request. It assumes that this follows the zeroing within 2 ms.
 
-use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -20,12 +19,11 @@ use std::time::Duration;
 use fuse::{Errno, FuseNodeId, Requester};
 
 use super::STUCK_AFTER;
+use super::file::Zeroings;
 use super::ranges::pages_of;
-use super::zeroed_parts::Zeroings;
 use crate::coherence::Coherence;
 use crate::coherence::cache::{KernelCache, POLL};
-use crate::coherence::dentries::Observations;
-use crate::coherence::kernel::{Action, MountProbe, Shrinker, ThreadState};
+use crate::coherence::kernel::{Action, MountProbe, ThreadState};
 
 /// How long a reply waits for a probe to reach the inode lock. That takes well under a millisecond on an idle machine;
 /// this leaves room for an overloaded one.
@@ -62,25 +60,12 @@ fn may_be_zeroed(offset: u64, data: &[u8], part: &Range<u64>) -> bool {
 impl Coherence {
     /// Begins a request that the kernel sends with the inode lock held. Drop the result just before the reply.
     pub(crate) fn hold_inode_lock(&self, node: FuseNodeId) -> Option<InodeLockHolder<'_>> {
-        let cache = self.shared().filter(|_| self.may_write_through())?;
+        let cache = self.shared().filter(|_| self.page_policy().may_write_through())?;
         if !cache.file_matches(node, |file| file.mappers > 0) {
             return None;
         }
         cache.with_file(node, |file| file.zeroings.lock_holders += 1);
         Some(InodeLockHolder(cache, node))
-    }
-
-    /// Await this after the attribute barrier. The requester's own reply can then no longer lower `i_size`: the kernel
-    /// holds that size, or has applied a later one and will discard the reply.
-    pub(in super::super) async fn settle_shrinking(&self, requester: &Requester, node: FuseNodeId) {
-        let Some(cache) = self.shared().filter(|_| self.may_write_through()) else { return };
-        let is_shrinking = cache.file_matches(node, |file| !file.zeroings.shrinking.is_empty());
-        // The barrier proves nothing for a probe's own request, or if probes cannot reach the mount.
-        if !is_shrinking || cache.serves_probe(requester) || cache.has_warned_of_probes.load(Ordering::Relaxed) {
-            return;
-        }
-        cache.end_shrinker(node, Shrinker::Thread(requester.thread));
-        cache.settle_zeroings(requester, node).await;
     }
 }
 
@@ -93,17 +78,10 @@ impl KernelCache {
         self.with_file(node, |file| {
             if file.mappers > 0 {
                 let rest = file.rest_of_folio(end);
-                file.zeroings.written_back.insert(rest);
+                file.zeroings.parts.insert(rest);
                 file.zeroings.version += 1;
             }
         });
-    }
-
-    /// Records that `shrinker` has applied its replies about `node`.
-    pub(in super::super) fn end_shrinker(&self, node: FuseNodeId, shrinker: Shrinker) {
-        if self.file_matches(node, |file| !file.zeroings.shrinking.is_empty()) {
-            self.with_file(node, |file| file.zeroings.end_shrinker(shrinker));
-        }
     }
 
     fn may_zero_in_writeback(&self) -> bool {
@@ -116,17 +94,14 @@ impl KernelCache {
     /// The lock's holder may be waiting for that reply, as fsync(2) does for a writeback. So this also returns when the
     /// probe is blocked. The holder's own request then settles the zeroings.
     pub(super) async fn settle_zeroings(self: &Arc<Self>, requester: &Requester, node: FuseNodeId) {
-        let includes_writeback = self.may_zero_in_writeback();
-        let needs_probe = |zeroings: &Zeroings| {
-            zeroings.lock_holders == 0
-                && (!zeroings.shrunk.is_empty() || includes_writeback && !zeroings.written_back.is_empty())
-        };
+        let may_zero = self.may_zero_in_writeback();
+        let needs_probe = |zeroings: &Zeroings| may_zero && zeroings.lock_holders == 0 && !zeroings.parts.is_empty();
         if !self.file_matches(node, |file| needs_probe(&file.zeroings) && file.zeroings.probes < PROBES_MAX)
             || mutant!(KeepZeroings)
         {
             return;
         }
-        let Some(probe) = self.new_probe(requester, 0, node, Action::PassInodeLock, None) else { return };
+        let Some(probe) = self.new_probe(requester, node, Action::PassInodeLock, None) else { return };
         let version = self.with_file(node, |file| {
             file.zeroings.probes += 1;
             file.zeroings.version
@@ -174,11 +149,9 @@ impl KernelCache {
         node: FuseNodeId,
         write: &Range<u64>,
     ) -> Result<Option<Range<u64>>, Errno> {
-        let size = match self.with_attributes(node, |cached| (cached.size.exact(), cached.read_end())) {
+        let size = match self.with_size(node, |size, _| (size.exact_after_writes(), size.low())) {
             Some((Some(size), _)) => size,
-            Some((None, read_end)) => {
-                self.probe(requester, node, Action::Nothing).await?.map_or(read_end, |it| it.0.size)
-            }
+            Some((None, low)) => self.probe(requester, node, Action::Nothing).await?.map_or(low, |it| it.0.size),
             None => return Ok(None),
         };
         Ok(self.with_file(node, |file| {
@@ -211,8 +184,7 @@ impl KernelCache {
     ) -> Result<Option<Vec<u8>>, Errno> {
         let Some(kernel) = self.kernel().filter(|_| !mutant!(TrustZeroedWrite)) else { return Ok(None) };
         let range = offset..offset.saturating_add(data.len() as u64);
-        let mut parts = self.with_file(node, |file| file.zeroings.of_sizes(&range));
-        self.with_file(node, |file| parts.extend(file.zeroings.written_back.within(&range)));
+        let mut parts: Vec<_> = self.with_file(node, |file| file.zeroings.parts.within(&range).collect());
         parts.extend(beyond_size);
         parts.retain(|part| may_be_zeroed(offset, data, part));
         let mut restored = None;
@@ -241,47 +213,17 @@ impl KernelCache {
     /// Fails a write without a readable buffer if an unsettled zeroing may have hit its `data`.
     async fn refuse_unsettled(&self, node: FuseNodeId, offset: u64, data: &[u8]) -> Result<(), Errno> {
         let range = offset..offset.saturating_add(data.len() as u64);
-        // A smaller size that is reported during the wait comes too late to zero this data.
-        let mut parts = self.with_file(node, |file| file.zeroings.of_sizes(&range));
-        if let Some(kernel) = self.kernel().filter(|_| self.may_zero_in_writeback()) {
-            // A writeback zeroes the folio before it queues its request. No call waits for that step without starting
-            // another writeback.
-            self.clock.sleep(STUCK_AFTER).await;
-            kernel.await_queued(vec![node]).await;
-            self.with_file(node, |file| parts.extend(file.zeroings.written_back.within(&range)));
-        }
+        let Some(kernel) = self.kernel().filter(|_| self.may_zero_in_writeback()) else { return Ok(()) };
+        // A writeback zeroes the folio before it queues its request. No call waits for that step without starting
+        // another writeback.
+        self.clock.sleep(STUCK_AFTER).await;
+        kernel.await_queued(vec![node]).await;
+        let parts: Vec<_> = self.with_file(node, |file| file.zeroings.parts.within(&range).collect());
         if !parts.iter().any(|part| may_be_zeroed(offset, data, part)) || mutant!(TrustUnsettledZeroes) {
             return Ok(());
         }
-        tracing::warn!(inode = node.0, "a truncation or a writeback may have zeroed a write; it fails with EINTR");
-        self.clock.timeout(SETTLE_MAX, self.await_shrinkers(node, &range)).await;
-        self.with_file(node, |file| file.zeroings.note_refusal(&range));
+        tracing::warn!(inode = node.0, "a writeback may have zeroed a write; it fails with EINTR");
+        self.with_file(node, |file| file.zeroings.parts.remove(&range));
         Err(Errno::INTR)
-    }
-
-    /// Waits for the shrinkers that may still zero `range`, so that the repetition of a refused write can succeed.
-    /// Gives up if a reply is unsent, because its request may be waiting for this write.
-    async fn await_shrinkers(&self, node: FuseNodeId, range: &Range<u64>) {
-        let sent_replies = || self.with_file(node, |file| file.zeroings.sent_replies());
-        let (Some(kernel), Some(replies)) = (self.kernel(), sent_replies()) else { return };
-        let mut observations: BTreeMap<u32, Observations> = BTreeMap::new();
-        while let Some(shrinker) = self.with_file(node, |file| file.zeroings.shrinkers(range).pop()) {
-            let has_ended = match shrinker {
-                Shrinker::Probe(_) => !self.runs_probe(shrinker),
-                Shrinker::Thread(thread) => {
-                    let Some(state) = kernel.thread_states(vec![thread]).await.pop() else { return };
-                    observations.entry(thread).or_default().note(state, &[], true, self.now())
-                }
-            };
-            // A thread also sleeps while it waits for a further reply.
-            if sent_replies() != Some(replies) {
-                return;
-            }
-            if has_ended {
-                self.end_shrinker(node, shrinker);
-            } else {
-                self.clock.sleep(POLL).await;
-            }
-        }
     }
 }

@@ -1,11 +1,11 @@
 //! Prevents the zeroes that the kernel writes into cached pages beyond `i_size` from reaching the disk.
 //!
-//! The kernel assumes that a folio has no data beyond `i_size`. It zeroes that part in writeback, and in a call that
-//! raises `i_size`, from the size that the call has read under the inode lock. Data gets there in two ways:
-//! * A READ returns a peer's append that `i_size` does not include yet. Its reply waits until `i_size` is current and
-//!   such calls have ended. If one of them waits for the READ, the pages are *exposed* until their invalidation, and
-//!   their writeback is compared with the file. A zero that replaces the file's data may come from the kernel or from a
-//!   store, so that writeback fails with EIO.
+//! The kernel assumes that a folio has no data beyond `i_size`. It zeroes that part in writeback, and before a
+//! write-through beyond it, from the size that the call has read under the inode lock. Data gets there in two ways:
+//! * A READ returns what a peer has appended since such a call began. Its reply waits until the call has sent its
+//!   request. If the call waits for the READ, the pages are *exposed* until their invalidation, and their writeback is
+//!   compared with the file. A zero that replaces the file's data may come from the kernel or from a store, so that
+//!   writeback fails with EIO.
 //! * A write-through extends the file. Its folio is invalidated first, and `zeroed_writes` checks its data. If the
 //!   write cannot wait for that invalidation, a writeback that has zeroes in place of all its data fails too.
 
@@ -22,7 +22,7 @@ use super::STUCK_AFTER;
 use super::ranges::{overlap, pages_of};
 use crate::coherence::cache::KernelCache;
 use crate::coherence::kernel::Action;
-use crate::coherence::timeouts::{READ_MAX, YIELD_MAX};
+use crate::coherence::timeouts::YIELD_MAX;
 
 /// How long a READ waits for a probe that does not block, on an overloaded machine.
 const SLOW_PROBE_MAX: Duration = Duration::from_secs(5);
@@ -49,89 +49,28 @@ fn is_zero(bytes: &[u8]) -> bool {
 }
 
 impl KernelCache {
-    /// Called before a READ fills writable pages with `data`. Waits until the kernel will not zero that data, or else
-    /// marks the pages as exposed.
+    /// Called before a READ fills writable pages with `data`, which is within `i_size`. Waits until no write-through
+    /// will zero that data by an earlier size, or else marks the pages as exposed.
     ///
     /// # Errors
-    /// As [`KernelCache::delay_read`].
-    pub(super) async fn prepare_writable_read(
+    /// That of the probe.
+    pub(super) async fn guard_against_gap(
         self: &Arc<Self>,
         requester: &Requester,
-        fs: &Fs,
-        ino: InodeNo,
-        (offset, data): (u64, &[u8]),
-        may_write_through: bool,
-    ) -> Result<(), Errno> {
-        let node = FuseNodeId(ino.get());
-        let below = |end| self.with_attributes(node, |cached| cached.size.sizes_below(end)).unwrap_or_default();
-        if self.with_attributes(node, |cached| cached.size.exact()) == Some(None)
-            && let Some((found, _)) = self.probe(requester, node, Action::Nothing).await?
-        {
-            self.with_attributes(node, |cached| cached.size.note_former(found.size));
-        }
-        if below(offset + data.len() as u64).is_empty() || mutant!(KeepStaleTail) {
-            return Ok(());
-        }
-        let end = data.iter().rposition(|byte| *byte != 0).map_or(0, |last| offset + last as u64 + 1);
-        if below(end).is_empty() {
-            return Ok(());
-        }
-        // Do not wait during the invalidation of a stale tail, which withholds the size until these pages are dropped
-        // again. An earlier refresh may be waiting to zero them, so `i_size` must not grow beside that either.
-        let earlier = self.refreshes(node);
-        // A direct write waits for this READ, in the daemon and again after its reply. Linux 7.3 ignores the size of a
-        // refresh until that write has ended.
-        let writer_limit = self.now() + if self.has_mappers(node) { READ_MAX / 2 } else { STUCK_AFTER };
-        let has_pending_write = || self.with_attributes(node, |cached| cached.size.has_pending_write()) == Some(true);
-        let blocks_writer = || self.now() >= writer_limit && has_pending_write();
-        let must_grow =
-            |i_size, size| i_size < size && !self.has_stale_tail(node) && earlier.have_ended() && !blocks_writer();
-        self.delay_read(requester, fs, ino, end, must_grow).await?;
-        let version = self.with_attributes(node, |cached| cached.size.version()).unwrap_or(0);
-        let Some((found, _)) = self.probe(requester, node, Action::Nothing).await? else { return Ok(()) };
-        // A local truncation can begin during any of these waits, and then waits for this READ. It rules out the
-        // earlier sizes, and the data that it has removed needs no guard.
-        let kept_end = || self.with_attributes(node, |cached| cached.read_end().min(end)).unwrap_or(end);
-        let size = if found.size < kept_end() {
-            Some(found.size)
-        } else if below(kept_end()).is_empty() {
-            return Ok(());
-        } else {
-            self.await_resize(requester, node, may_write_through, found.size).await?
-        };
-        let end = kept_end();
-        match size {
-            Some(size) if size >= end => {
-                _ = self.with_attributes(node, |cached| cached.size.drop_former(version, size))
-            }
-            _ => self.expose(node, size.into_iter().chain(below(end)).collect()),
-        }
-        Ok(())
-    }
-
-    /// Whether a mapping may store to the file. Only then can an exposure make a writeback fail.
-    fn has_mappers(&self, node: FuseNodeId) -> bool {
-        self.file_matches(node, |file| file.mappers > 0)
-    }
-
-    /// Waits until no call acts on an `i_size` from before `size`, and returns the current one. `None`: the holder of
-    /// the inode lock may be waiting for the running READ.
-    async fn await_resize(
-        &self,
-        requester: &Requester,
         node: FuseNodeId,
-        may_write_through: bool,
-        size: u64,
-    ) -> Result<Option<u64>, Errno> {
-        let pending = || self.with_attributes(node, |cached| cached.size.pending()).flatten();
-        let update = pending();
-        // Only a write-through zeroes pages before it has sent a request.
-        if update.is_none() && !may_write_through {
-            return Ok(Some(size));
-        }
-        let Some(probe) = self.new_probe(requester, 0, node, Action::PassInodeLock, None) else {
-            return Ok(Some(size));
+        (offset, data): (u64, &[u8]),
+    ) -> Result<(), Errno> {
+        let Some((settled, high)) = self.with_size(node, |size, _| (size.settled(), size.high())) else {
+            return Ok(());
         };
+        let has_data_above = || {
+            let last = data.iter().rposition(|byte| *byte != 0);
+            last.is_some_and(|last| offset + last as u64 >= settled)
+        };
+        if settled >= high.min(offset + data.len() as u64) || !has_data_above() || mutant!(IgnoreGap) {
+            return Ok(());
+        }
+        let Some(probe) = self.new_probe(requester, node, Action::PassInodeLock, None) else { return Ok(()) };
         // A probe that is merely slow proves nothing, and an exposure would make later stores of zeroes fail.
         let is_stuck = async {
             self.clock.sleep(if self.has_mappers(node) { YIELD_MAX } else { STUCK_AFTER }).await;
@@ -139,27 +78,32 @@ impl KernelCache {
                 self.clock.timeout(SLOW_PROBE_MAX, self.until_blocked(&probe)).await;
             }
         };
-        // A call that waits for its reply holds the inode lock, and reads `i_size` again afterwards.
+        // A call that has sent its request holds the inode lock, and has done its zeroing.
         let is_served = async {
-            while pending().is_none_or(|(_, has_reply)| has_reply) {
+            while !self.size_matches(node, |size| size.is_serving() || size.settled() >= high) {
                 self.clock.sleep(STUCK_AFTER).await;
             }
         };
-        let found = tokio::select! {
+        tokio::select! {
             biased;
-            () = is_served => self.probe(requester, node, Action::Nothing).await?,
-            found = self.run_probe(Arc::clone(&probe)) => found?.inspect(|_| {
-                self.with_attributes(node, |cached| update.map(|(id, _)| cached.size.note_inode_unlocked(id)));
-            }),
-            () = is_stuck => return Ok(None),
-        };
-        Ok(Some(found.map_or(size, |(found, _)| found.size)))
+            () = is_served => {}
+            passed = self.run_probe(Arc::clone(&probe)) => drop(passed?),
+            () = is_stuck => self.expose(node, settled),
+        }
+        Ok(())
     }
 
-    /// Marks the pages from the smallest of `sizes` on as exposed, and invalidates them once the inode lock is free.
-    fn expose(self: &Arc<Self>, node: FuseNodeId, sizes: Vec<u64>) {
-        let Some(first) = sizes.iter().min().copied().filter(|_| !mutant!(TrustExposedPages)) else { return };
-        tracing::debug!(inode = node.0, ?sizes, "the kernel may zero cached data");
+    /// Whether a mapping may store to the file. Only then can an exposure make a writeback fail.
+    pub(in super::super) fn has_mappers(&self, node: FuseNodeId) -> bool {
+        self.file_matches(node, |file| file.mappers > 0)
+    }
+
+    /// Marks the pages from `first` on as exposed, and invalidates them once the inode lock is free.
+    fn expose(self: &Arc<Self>, node: FuseNodeId, first: u64) {
+        if mutant!(TrustExposedPages) {
+            return;
+        }
+        tracing::debug!(inode = node.0, offset = first, "the kernel may zero cached data");
         self.with_file(node, |file| {
             file.exposures += 1;
             file.zeroable = Some(file.zeroable.map_or(first, |earlier| earlier.min(first)));

@@ -109,6 +109,7 @@ pub mod setxattr {
 pub mod notify {
     pub(crate) const INVAL_INODE: i32 = 2;
     pub(crate) const INVAL_ENTRY: i32 = 3;
+    pub(crate) const STORE: i32 = 4;
     pub(crate) const RETRIEVE: i32 = 5;
     pub(crate) const INC_EPOCH: i32 = 8;
     pub(crate) const PRUNE: i32 = 9;

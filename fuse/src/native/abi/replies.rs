@@ -136,6 +136,13 @@ structures! {
         namelen: u32,
         flags: u32,
     }
+    /// `size` bytes follow.
+    NotifyStoreOut {
+        nodeid: u64,
+        offset: u64,
+        size: u32,
+        padding: u32,
+    }
     NotifyRetrieveOut {
         notify_unique: u64,
         nodeid: u64,
@@ -155,5 +162,5 @@ sizes! {
     OutHeader = 16, InitOut = 64, Attr = 88, AttrOut = 104, EntryOut = 128,
     OpenOut = 16, WriteOut = 8, CopyFileRangeOut = 8, StatfsOut = 80, GetxattrOut = 8, LkOut = 24, BmapOut = 8,
     IoctlOut = 16, LseekOut = 8, Dirent = 24, Direntplus = 152,
-    NotifyInvalInodeOut = 24, NotifyInvalEntryOut = 16, NotifyRetrieveOut = 32, NotifyPruneOut = 16,
+    NotifyInvalInodeOut = 24, NotifyInvalEntryOut = 16, NotifyStoreOut = 24, NotifyRetrieveOut = 32, NotifyPruneOut = 16,
 }

@@ -27,7 +27,7 @@ use crate::linearize::Action;
 use crate::process::Process;
 use crate::simulation::{Fencing, Plan, Scenario, Simulation};
 pub use kernel::{Backports, Generation};
-pub use scripts::{Script, check_script};
+pub use scripts::{GENERATIONS, Script, check_script, named_scripts};
 pub use traces::check_traces;
 
 /// Without faults, no request may take longer.

@@ -12,6 +12,9 @@ use super::pages::{ALL_PAGES, PAGE_BYTES, Page, PageLock, pages_of};
 use super::wire::{DIRECT, Request, Sink};
 use super::{EFAULT, ENOSPC, Kernel, Thread};
 
+/// The kernel splits a longer direct write.
+pub(in super::super) const WRITE_MAX_BYTES: u64 = 4 * PAGE_BYTES;
+
 /// An open file description. It is released with its last reference.
 pub(in super::super) struct File {
     kernel: Weak<Kernel>,
@@ -178,10 +181,7 @@ impl Thread {
         if bytes.start >= inode.size() {
             return Ok(Vec::new());
         }
-        self.kernel.readers.lock().insert(self.id);
-        let page = self.read_page(file, bytes.start / PAGE_BYTES).await;
-        self.kernel.readers.lock().remove(&self.id);
-        let page = page?;
+        let page = self.read_page(file, bytes.start / PAGE_BYTES).await?;
         let within_file = bytes.start..inode.size().clamp(bytes.start, bytes.end);
         Ok(page.state.lock().data[within_page(&within_file)].to_vec())
     }
@@ -219,9 +219,14 @@ impl Thread {
 
     /// pwrite(2), or write(2) with `O_APPEND`. Returns the length written; only a full volume makes that short.
     pub(in super::super) async fn write(&self, file: &File, offset: u64, data: &[u8]) -> Result<u64, Errno> {
+        self.write_at(file, (file.flags & libc::O_APPEND == 0).then_some(offset), data).await
+    }
+
+    /// pwritev2(2). An `offset` stands for `RWF_NOAPPEND`, and `None` for `RWF_APPEND`.
+    pub(in super::super) async fn write_at(&self, file: &File, offset: Option<u64>, data: &[u8]) -> Result<u64, Errno> {
         let (kernel, inode) = (&self.kernel, &file.inode);
         let _lock = inode.lock.write().await;
-        let offset = if file.flags & libc::O_APPEND != 0 { inode.size() } else { offset };
+        let offset = offset.unwrap_or_else(|| inode.size());
         let bytes = offset..offset + data.len() as u64;
         let mut end = offset;
         let result = if file.is_direct() {
@@ -229,8 +234,15 @@ impl Thread {
             if kernel.generation.maps_direct_opens() {
                 kernel.invalidate_pages(inode, pages_of(&bytes)).await;
             }
-            let data = data.to_vec();
-            self.send_write(file, bytes.clone(), move || data).await.map(|next| end = next)
+            let mut result = Ok(());
+            for part in data.chunks(WRITE_MAX_BYTES as usize).map(<[u8]>::to_vec) {
+                let range = end..end + part.len() as u64;
+                result = self.send_write(file, range.clone(), move || part).await.map(|next| end = next);
+                if end < range.end {
+                    break;
+                }
+            }
+            result
         } else {
             kernel.zero_gap(inode, inode.size()..offset).await;
             let extends = bytes.end > inode.size();
@@ -357,7 +369,7 @@ impl Thread {
     }
 }
 
-async fn lock_or_add(inode: &Inode, index: u64) -> (Arc<Page>, PageLock) {
+pub(super) async fn lock_or_add(inode: &Inode, index: u64) -> (Arc<Page>, PageLock) {
     loop {
         if let Some(added) = inode.add_folio(index..index + 1) {
             return added;

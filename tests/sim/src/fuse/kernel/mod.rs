@@ -29,7 +29,7 @@ use super::{Focus, Setup};
 use crate::executor::{MS, Micros, Pid};
 use crate::process::Process;
 use crate::simulation::Simulation;
-pub(super) use files::{File, Mapping};
+pub(super) use files::{File, Mapping, WRITE_MAX_BYTES};
 pub(super) use inode::Inode;
 pub(super) use notifications::Connection;
 pub(super) use pages::PAGE_BYTES;
@@ -131,8 +131,8 @@ pub(super) struct Kernel {
     checkers: Mutex<BTreeMap<u32, bool>>,
     /// Whether the last request of each thread has come from a rename.
     renamers: Mutex<BTreeMap<u32, bool>>,
-    /// The threads whose read(2) waits for a page.
-    readers: Mutex<BTreeSet<u32>>,
+    /// For a script: how long the next thread that zeroes the gap before its write is preempted first.
+    pub(super) gap_stall: AtomicU64,
     /// See [`Thread::applying`].
     appliers: Mutex<BTreeMap<u32, Weak<Applying>>>,
     /// For a script: how long the next thread that stores a new size is preempted before it truncates the pages.
@@ -178,7 +178,7 @@ impl Kernel {
             waiting_probes: Mutex::default(),
             checkers: Mutex::default(),
             renamers: Mutex::default(),
-            readers: Mutex::default(),
+            gap_stall: AtomicU64::new(0),
             appliers: Mutex::default(),
             truncation_stall: AtomicU64::new(0),
             is_in_truncation_stall: AtomicBool::new(false),

@@ -6,16 +6,18 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use daemon::simulation::{
-    self, Action, AttributeSnapshot, Destination, FuseProtocol, KernelCall, MountProbe, ProbeError, Session,
-    ThreadState, WaitChannel,
+    self, Action, AttributeSnapshot, Destination, FuseProtocol, KernelCall, MountProbe, PROBE_ATIME, ProbeError,
+    ReadBuffer, Session, ThreadState, WaitChannel,
 };
-use fs_core::types::attr::{Caller, Ownership};
+use fs_core::types::attr::{Caller, NewTime, Ownership, SetAttr};
 use fuse::FuseNodeId;
 use tokio::sync::oneshot;
 
+use super::files::lock_or_add;
 use super::inode::{Inode, fields};
 use super::pages::{PAGE_BYTES, pages_of};
 use super::processes::OF_DAEMON;
+use super::wire::Request;
 use super::{Generation, Kernel};
 
 /// A daemon's or a guardian's end of the connection.
@@ -116,6 +118,19 @@ impl simulation::Kernel for Connection {
         }))
     }
 
+    fn raise_size(&self, node: FuseNodeId, bytes: Range<u64>) -> KernelCall<bool> {
+        or_default(self.call(node, async move |kernel, inode| {
+            tracing::trace!(inode = node.0, from = inode.size(), to = bytes.end, "size raised");
+            kernel.sim().count("raised sizes");
+            if bytes.end > inode.size() {
+                kernel.outdate(&inode, fields::SIZE | fields::MTIME | fields::OTHERS);
+                inode.state.lock().size = bytes.end;
+            }
+            drop(lock_or_add(&inode, bytes.start / PAGE_BYTES).await);
+            true
+        }))
+    }
+
     fn invalidate_entries(&self, parent: FuseNodeId, names: Vec<Box<[u8]>>) -> KernelCall<()> {
         or_default(self.call(parent, async move |kernel, directory| {
             for name in names {
@@ -180,12 +195,19 @@ impl simulation::Kernel for Connection {
             let acted = match probe.action {
                 _ if entered.is_err() => entered,
                 Action::Nothing => Ok(()),
-                Action::Refresh => thread.getattr(&inode, None).await.map(drop),
+                Action::Refresh | Action::Read => thread.getattr(&inode, None).await.map(drop),
                 Action::PassInodeLock => {
                     kernel.waiting_probes.lock().insert(thread.id);
-                    drop(inode.lock.write().await);
+                    let _lock = inode.lock.write().await;
                     kernel.waiting_probes.lock().remove(&thread.id);
+                    thread.request(Request::new("REMOVEXATTR", inode.node).name(b"system.lunfs.probe")).await.ok();
                     Ok(())
+                }
+                Action::Apply => {
+                    thread.change(&inode, SetAttr { atime: Some(NewTime::At(PROBE_ATIME)), ..SetAttr::default() }).await
+                }
+                Action::DropPages { from } => {
+                    thread.check_access(&inode).await.map(|()| inode.evict_pages(from / PAGE_BYTES..u64::MAX, false))
                 }
             };
             kernel.schedule().await;
@@ -216,6 +238,11 @@ impl simulation::Kernel for Connection {
         }))
     }
 
+    /// The programs rename no directories.
+    fn look_up(&self, _: (FuseNodeId, u64, u64), _: Vec<u8>) -> KernelCall<bool> {
+        unreachable!("a directory has moved")
+    }
+
     /// A thread that has applied its reply shows the state that proves the least, or sleeps interruptibly.
     fn thread_states(&self, threads: Vec<u32>) -> KernelCall<Vec<ThreadState>> {
         or_default(self.call(FuseNodeId::ROOT, async move |kernel, _| {
@@ -234,10 +261,11 @@ impl simulation::Kernel for Connection {
     }
 
     /// Stands in for the search in /proc.
-    fn read_destination(&self, thread: u32, node: FuseNodeId, _: u64, len: usize) -> KernelCall<Vec<Destination>> {
+    fn read_destination(&self, thread: u32, node: FuseNodeId, _: u64, len: usize) -> KernelCall<ReadBuffer> {
         or_default(self.call(node, async move |kernel, _| {
             let buffer = kernel.mapped_buffers.lock().get(&thread).copied();
-            Vec::from_iter(buffer.map(|(node, offset)| Destination { ino: node.0, offset, part: 0..len as u64 }))
+            let part = buffer.map(|(node, offset)| Destination { ino: node.0, offset, part: 0..len as u64 });
+            ReadBuffer { parts: Vec::from_iter(part), candidates: Vec::new() }
         }))
     }
 
@@ -246,10 +274,6 @@ impl simulation::Kernel for Connection {
             let (offset, data) = kernel.write_buffers.lock().get(&thread)?.clone();
             Some(data.get(bytes.start.checked_sub(offset)? as usize..(bytes.end - offset) as usize)?.to_vec())
         }))
-    }
-
-    fn is_in_read(&self, thread: u32) -> KernelCall<bool> {
-        or_default(self.call(FuseNodeId::ROOT, async move |kernel, _| kernel.readers.lock().contains(&thread)))
     }
 
     /// The daemon recognises only some of these checks on a real kernel.

@@ -174,7 +174,15 @@ impl Inode {
 
     /// Memory pressure evicts the clean pages.
     pub(in super::super) fn shrink_pages(&self) {
-        for folio in self.pages(ALL_PAGES).chunk_by(|one, next| one.folio == next.folio) {
+        self.evict_pages(ALL_PAGES, true);
+    }
+
+    /// Removes the clean pages that no thread holds. Mapped ones stay, unless it `unmaps`.
+    pub(super) fn evict_pages(&self, indices: Range<u64>, unmaps: bool) {
+        for folio in self.pages(indices).chunk_by(|one, next| one.folio == next.folio) {
+            if !unmaps && folio.iter().any(|page| page.state.lock().is_mapped) {
+                continue;
+            }
             // The cache and this loop have a reference each.
             let (is_unused, page) = (folio.iter().all(|page| Arc::strong_count(page) == 2), &folio[0]);
             if is_unused && !page.is_locked() && !page.state.lock().is_dirty && !self.is_writing(&page.folio) {
@@ -331,6 +339,9 @@ impl Kernel {
     pub(super) async fn zero_gap(&self, inode: &Inode, gap: Range<u64>) {
         if self.has.zeroes_gap && !gap.is_empty() {
             self.schedule().await;
+            if let stall @ 1.. = self.gap_stall.swap(0, std::sync::atomic::Ordering::Relaxed) {
+                self.sim().sleep(stall).await;
+            }
             self.truncate_pages(inode, gap).await;
         }
     }

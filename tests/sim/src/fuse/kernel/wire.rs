@@ -11,7 +11,7 @@ use fuse::{FuseNodeId, LockKind, Opened};
 pub(super) const FROM_CACHE: u32 = 1;
 pub(super) const DIRECT: u32 = 2;
 
-const OPCODES: [(&str, u32); 20] = [
+const OPCODES: [(&str, u32); 21] = [
     ("LOOKUP", 1),
     ("FORGET", 2),
     ("GETATTR", 3),
@@ -24,6 +24,7 @@ const OPCODES: [(&str, u32); 20] = [
     ("WRITE", 16),
     ("RELEASE", 18),
     ("FSYNC", 20),
+    ("REMOVEXATTR", 24),
     ("FLUSH", 25),
     ("OPENDIR", 27),
     ("READDIR", 28),
@@ -75,7 +76,9 @@ impl Request {
 
     pub(super) fn setattr(node: FuseNodeId, change: &SetAttr) -> Self {
         let mtime = if let Some(NewTime::At(time)) = change.mtime { Some(time.sec.cast_unsigned()) } else { None };
+        let atime_nsec = if let Some(NewTime::At(time)) = change.atime { time.nsec } else { 0 };
         let fields = [
+            change.atime.map(|_| 16),
             change.permissions.map(|_| 1),
             change.uid.map(|_| 2),
             change.size_bytes.map(|_| 8),
@@ -84,7 +87,7 @@ impl Request {
         Self::new("SETATTR", node)
             .words(&[fields.into_iter().flatten().sum(), 0])
             .longs(&[0, change.size_bytes.unwrap_or(0), 0, 0, mtime.unwrap_or(0), 0])
-            .words(&[0, 0, 0, change.permissions.unwrap_or(0), 0, change.uid.unwrap_or(0), 0, 0])
+            .words(&[atime_nsec, 0, 0, change.permissions.unwrap_or(0), 0, change.uid.unwrap_or(0), 0, 0])
     }
 
     /// The arguments of SETLK for a whole file.

@@ -7,11 +7,13 @@ mod names;
 mod pages;
 mod progress;
 mod sizes;
+mod watches;
 
 use std::sync::Arc;
 
 use fs_core::fs::Fs;
-use fs_core::types::attr::Caller;
+use fs_core::types::addr::InodeNo;
+use fs_core::types::attr::{Caller, SetAttr};
 use fuse::Errno;
 use tokio::sync::oneshot;
 
@@ -85,7 +87,7 @@ pub enum Script {
     Gap,
     /// A peer's append survives a store during a local truncation to a larger size.
     GapBesideResize,
-    /// A store of zeroes over a peer's append, during such a truncation, reaches the file or fails msync(2).
+    /// A store of zeroes over a peer's append, during such a truncation, reaches the file.
     ZeroesBesideResize,
     /// An extending write keeps its data through a writeback between its reply and its return.
     LateExtension,
@@ -107,13 +109,10 @@ pub enum Script {
     ExtensionOfInheritedPage,
     /// A splice of zeroes succeeds after each kind of writeback of its page, and after a peer's truncation.
     SplicedZeroes,
-    /// A splice keeps its data or fails if another thread learns of a peer's truncation.
+    /// A splice keeps its data if another thread learns of a peer's truncation.
     SpliceBesideTruncation,
-    /// The same beside a writeback of the last page.
+    /// A splice keeps its data or fails beside a writeback of the last page.
     SpliceBesideWriteback,
-    /// A refused splice keeps its data when it is repeated, although the thread that has learnt of the truncation
-    /// zeroes the page only then.
-    RepeatedSplice,
     /// Beside cached writes that keep their page locked, a freeze ends, and a peer can read the frozen file.
     FreezeBesideWrites,
     /// A peer can read a frozen file, although a write that the freeze has waited for has given a mapping its page.
@@ -132,7 +131,7 @@ pub enum Script {
     WritesBesideRefaults,
     /// A read(2) that a peer's truncation overtakes finds EOF, although a local resize waits for that peer's write.
     ReadBesideWaitingResize,
-    /// The same read gets EINTR and no zeroes if the resize waits for its page. Its repetition finds EOF.
+    /// The same if the kernel applies the reply to that resize late.
     ReadBesideAppliedResize,
     /// A peer unlinks a file in the root without a stall, while a READ of that file probes its size.
     UnlinkBesideProbe,
@@ -140,6 +139,40 @@ pub enum Script {
     WriteBesideStuckProbe,
     /// A peer can read a frozen file, although a page fault arrives while a write is invalidating its refilled page.
     FreezeBesideRefill,
+    /// `i_size` is right when a peer's append or truncation returns, also after an open without the glock.
+    Follow,
+    /// The same after the local daemon was replaced.
+    FollowAcrossOwnRestart,
+    /// The same after the peer's daemon was replaced.
+    FollowAcrossPeerRestart,
+    /// `i_size` is right again when recovery has undone a peer's append.
+    FollowAcrossLostAppend,
+    /// Two nodes truncate a file at once, and both kernels have its size afterwards.
+    TwoTruncations,
+    /// An append between the lowering of `i_size` and a peer's truncation follows that truncation.
+    AppendBesideTruncation,
+    /// A truncation waits for the write that holds a peer's inode lock, and then lowers that peer's `i_size`.
+    WriteBesideTruncation,
+    /// An fstat(2) does not give the kernel a size from before a peer's truncation.
+    StatBesideTruncation,
+    /// No peer's append lands between the parts of a large one.
+    SplitAppend,
+    /// A reply to chmod(2) that the kernel applies late does not undo a peer's append.
+    AppendBesideChmod,
+    /// A reader that holds the last page gets no zeroes in place of a peer's append.
+    HeldPage,
+    /// The same after an fstat(2) that finds a new mtime.
+    HeldPageBesideStat,
+    /// A writeback does not zero the append of a peer of the previous release, which raises no size.
+    UnannouncedAppend,
+    /// A write with `RWF_NOAPPEND` keeps its offset.
+    NoAppend,
+    /// A node truncates a file that it has stored to, while a peer's append waits for the glock.
+    TruncationBesideStore,
+    /// A direct read and a write take turns quickly beside a mapping.
+    DirectReadBesideWrite,
+    /// A store keeps a peer's append that a local write beyond the former size overlaps.
+    GapBesideWrite,
 }
 
 impl Script {
@@ -187,7 +220,6 @@ impl Script {
         Self::SplicedZeroes,
         Self::SpliceBesideTruncation,
         Self::SpliceBesideWriteback,
-        Self::RepeatedSplice,
         Self::FreezeBesideWrites,
         Self::FreezeBesideStore,
         Self::LinkedToken,
@@ -201,7 +233,32 @@ impl Script {
         Self::UnlinkBesideProbe,
         Self::WriteBesideStuckProbe,
         Self::FreezeBesideRefill,
+        Self::Follow,
+        Self::FollowAcrossOwnRestart,
+        Self::FollowAcrossPeerRestart,
+        Self::FollowAcrossLostAppend,
+        Self::TwoTruncations,
+        Self::AppendBesideTruncation,
+        Self::WriteBesideTruncation,
+        Self::StatBesideTruncation,
+        Self::SplitAppend,
+        Self::AppendBesideChmod,
+        Self::HeldPage,
+        Self::HeldPageBesideStat,
+        Self::UnannouncedAppend,
+        Self::NoAppend,
+        Self::TruncationBesideStore,
+        Self::DirectReadBesideWrite,
+        Self::GapBesideWrite,
     ];
+}
+
+/// The kernels on which each script runs.
+pub const GENERATIONS: [Generation; 3] = [Generation::WriteThrough, Generation::LateWriteback, Generation::Current];
+
+/// Each script on each kernel, with the name of that run.
+pub fn named_scripts() -> impl Iterator<Item = (String, Script, Generation)> {
+    Script::ALL.iter().flat_map(|script| GENERATIONS.map(|it| (format!("script {script:?} on {it:?}"), *script, it)))
 }
 
 async fn mount(sim: &Arc<Simulation>, machine: usize, setup: &Setup) -> (Thread, Arc<Fs>) {
@@ -219,6 +276,13 @@ async fn mount(sim: &Arc<Simulation>, machine: usize, setup: &Setup) -> (Thread,
 async fn after<T>(sim: &Simulation, milliseconds: u64, call: impl Future<Output = T>) -> T {
     sim.sleep(milliseconds * MS).await;
     call.await
+}
+
+/// Truncates a file as a node of the previous release does: without lowering any `i_size` first.
+async fn truncate_unannounced(fs: &Fs, file: &Inode, size_bytes: u64) -> Result<(), Errno> {
+    let (ino, change) =
+        (InodeNo::new(file.node.0).unwrap(), SetAttr { size_bytes: Some(size_bytes), ..layout::UNCHANGED });
+    Ok(fs.setattr(ino, &change, Caller::default()).await.map(drop)?)
 }
 
 /// Two mounts, each with a thread of root. A script returns whether its rule holds.
@@ -280,7 +344,6 @@ async fn play(script: Script, sim: &Arc<Simulation>, setup: &Setup) -> Result<bo
         Script::ExtensionOfInheritedPage => sizes::extension_of_inherited_page(scene).await,
         Script::SplicedZeroes => sizes::spliced_zeroes(scene).await,
         Script::SpliceBesideTruncation => sizes::splice_beside_truncation(scene).await,
-        Script::RepeatedSplice => sizes::repeated_splice(scene).await,
         Script::SpliceBesideWriteback => sizes::splice_beside_writeback(scene).await,
         Script::ReadBesideExtension => sizes::read_beside_extension(scene).await,
         Script::ReadBesideWaitingResize => sizes::read_beside_waiting_resize(scene).await,
@@ -288,6 +351,22 @@ async fn play(script: Script, sim: &Arc<Simulation>, setup: &Setup) -> Result<bo
         Script::AppendBesideRefresh | Script::RefreshBesideLookup => sizes::growth_beside_refresh(scene).await,
         Script::FaultBesideResize => sizes::fault_beside_resize(scene).await,
         Script::ZeroesBesideSlowProbes => sizes::zeroes_beside_slow_probes(scene).await,
+        Script::Follow => watches::follow(scene).await,
+        Script::FollowAcrossOwnRestart | Script::FollowAcrossPeerRestart | Script::FollowAcrossLostAppend => {
+            watches::follow_across_restart(scene).await
+        }
+        Script::TwoTruncations => watches::two_truncations(scene).await,
+        Script::AppendBesideTruncation => watches::append_beside_truncation(scene).await,
+        Script::WriteBesideTruncation => watches::write_beside_truncation(scene).await,
+        Script::StatBesideTruncation => watches::stat_beside_truncation(scene).await,
+        Script::SplitAppend => watches::split_append(scene).await,
+        Script::AppendBesideChmod => watches::append_beside_chmod(scene).await,
+        Script::HeldPage | Script::HeldPageBesideStat => watches::held_last_page(scene).await,
+        Script::UnannouncedAppend => watches::unannounced_append(scene).await,
+        Script::NoAppend => watches::noappend(scene).await,
+        Script::TruncationBesideStore => watches::truncation_beside_store(scene).await,
+        Script::DirectReadBesideWrite => progress::direct_read_beside_write(scene).await,
+        Script::GapBesideWrite => sizes::gap_beside_write(scene).await,
         Script::Fsync => failures::fsync(scene).await,
         Script::Kill => failures::kill(scene).await,
         Script::Rollback => failures::rollback(scene).await,

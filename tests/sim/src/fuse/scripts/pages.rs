@@ -157,7 +157,7 @@ pub(super) async fn freeze_beside_writes(Scene { sim, local, fs, peer, .. }: Sce
         let has_ended = tokio::select! {
             biased;
             result = keep_writing(&writer, O_RDWR, lengths) => result?,
-            result = keep_writing(&appender, O_WRONLY | libc::O_APPEND, &[1]), if has_appends => result?,
+            result = keep_writing(&appender, O_WRONLY | libc::O_APPEND, &[4]), if has_appends => result?,
             result = freezes(has_appends) => result?,
             () = sim.sleep(20 * SECOND) => false,
         };

@@ -3,14 +3,14 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use fs_core::types::attr::SetAttr;
+use fs_core::fs::Fs;
 use fuse::Errno;
 use libc::{O_DIRECT, O_RDONLY, O_RDWR, O_WRONLY};
 
-use super::{Scene, after};
+use super::{Scene, after, truncate_unannounced};
 use crate::executor::{MS, Micros, SECOND};
 use crate::fuse::kernel::{File, PAGE_BYTES, Thread};
-use crate::fuse::layout::{self, UNCHANGED};
+use crate::fuse::layout;
 use crate::simulation::Simulation;
 
 /// Whether `call` succeeds within `limit`.
@@ -23,15 +23,15 @@ async fn ends_within<T>(sim: &Simulation, limit: Micros, call: impl Future<Outpu
 }
 
 /// Opens `f0` and has the peer truncate it, so that the next READ is short and probes the kernel's size.
-async fn open_outdated(local: &Thread, peer: &Thread) -> Result<Arc<File>, Errno> {
+async fn open_outdated(local: &Thread, peer_fs: &Fs) -> Result<Arc<File>, Errno> {
     let open = local.open(&[b"f0"], O_RDONLY).await?;
     local.stat(&open.inode).await?;
-    peer.change(&peer.walk(&[b"f0"]).await?, SetAttr { size_bytes: Some(100), ..UNCHANGED }).await?;
+    truncate_unannounced(peer_fs, &open.inode, 100).await?;
     Ok(open)
 }
 
-pub(super) async fn unlink_beside_probe(Scene { sim, local, peer, .. }: Scene) -> Result<bool, Errno> {
-    let open = open_outdated(&local, &peer).await?;
+pub(super) async fn unlink_beside_probe(Scene { sim, local, peer, peer_fs, .. }: Scene) -> Result<bool, Errno> {
+    let open = open_outdated(&local, &peer_fs).await?;
     // The probe begins when the unlink holds the root and waits for the file.
     local.kernel.probe_delay.store(100 * MS, Ordering::Relaxed);
     let unlink = after(&sim, 30, ends_within(&sim, SECOND, peer.unlink(&[b"f0"])));
@@ -39,9 +39,9 @@ pub(super) async fn unlink_beside_probe(Scene { sim, local, peer, .. }: Scene) -
     Ok(has_read && has_unlinked)
 }
 
-pub(super) async fn write_beside_stuck_probe(Scene { sim, local, peer, .. }: Scene) -> Result<bool, Errno> {
+pub(super) async fn write_beside_stuck_probe(Scene { sim, local, peer, peer_fs, .. }: Scene) -> Result<bool, Errno> {
     let remote = peer.open(&[b"f0"], O_WRONLY).await?;
-    let open = open_outdated(&local, &peer).await?;
+    let open = open_outdated(&local, &peer_fs).await?;
     local.kernel.probe_delay.store(20 * SECOND, Ordering::Relaxed);
     let write = async {
         sim.sleep(30 * MS).await;
@@ -83,4 +83,21 @@ pub(super) async fn freeze_beside_refill(Scene { sim, local, peer, peer_fs, .. }
         Ok(has_read)
     };
     Ok(tokio::try_join!(writer.write(&open, 0, &data), stores, freeze)?.2)
+}
+
+pub(super) async fn direct_read_beside_write(Scene { sim, local, .. }: Scene) -> Result<bool, Errno> {
+    let open = local.open(&[b"f0"], O_RDWR).await?;
+    let (mapping, direct) = (local.map(&open).await?, local.open(&[b"f0"], O_RDWR | O_DIRECT).await?);
+    let writer = local.delayed(0, 0);
+    for delay in (0..20).map(|step| step * 10) {
+        local.store(&mapping, 0, b"data").await?;
+        let write = async {
+            sim.sleep(delay).await;
+            writer.write(&direct, 8, b"more").await
+        };
+        if !ends_within(&sim, 200 * MS, async { tokio::try_join!(local.read(&direct, 0..4), write) }).await {
+            return Ok(false);
+        }
+    }
+    Ok(true)
 }

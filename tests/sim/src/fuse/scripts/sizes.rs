@@ -6,15 +6,15 @@ use fs_core::types::attr::SetAttr;
 use fuse::Errno;
 use libc::{O_APPEND, O_DIRECT, O_RDONLY, O_RDWR, O_WRONLY};
 
-use super::{Scene, Script, after};
+use super::{Scene, Script, after, truncate_unannounced};
 use crate::executor::{MS, SECOND};
 use crate::fuse::kernel::PAGE_BYTES;
 use crate::fuse::known::ZEROES_IN_DOUBT;
 use crate::fuse::layout::{self, OLD_MTIME, SIZE_MIN, UNCHANGED};
 
-pub(super) async fn truncation(Scene { sim, local, peer, file, .. }: Scene) -> Result<bool, Errno> {
+pub(super) async fn truncation(Scene { sim, local, peer, peer_fs, file, .. }: Scene) -> Result<bool, Errno> {
     let (open, remote) = (local.open(&[b"f0"], O_RDWR).await?, peer.open(&[b"f0"], O_RDONLY).await?);
-    peer.change(&remote.inode, SetAttr { size_bytes: Some(100), ..UNCHANGED }).await?;
+    truncate_unannounced(&peer_fs, &file, 100).await?;
     let (writer, data) = (local.delayed(100 * MS, 0), layout::pattern(7, PAGE_BYTES));
     tokio::try_join!(writer.write(&open, 0, &data), after(&sim, 20, local.stat(&file)))?;
     Ok(peer.read(&remote, 0..PAGE_BYTES).await? == data)
@@ -47,10 +47,7 @@ pub(super) async fn gap(Scene { script, sim, local, peer, file, .. }: Scene) -> 
         let resize = resizer.change(&file, SetAttr { size_bytes: Some(SIZE_MIN + 8), ..UNCHANGED });
         tokio::try_join!(resize, after(&sim, 50, store))?;
     }
-    match local.sync(&mapping.0, true).await {
-        Err(ZEROES_IN_DOUBT) if script == Script::GapBesideResize => {}
-        synced => synced?,
-    }
+    local.sync(&mapping.0, true).await?;
     Ok(peer.read(&peer.open(&[b"f0"], O_RDONLY).await?, SIZE_MIN - 4..SIZE_MIN + 4).await? == b"datapeer")
 }
 
@@ -60,9 +57,9 @@ pub(super) async fn zeroes_beside_resize(Scene { sim, local, peer, file, .. }: S
     let (store, resizer) = (local.store(&mapping, SIZE_MIN, &[0; 16]), local.delayed(0, 500 * MS));
     let resize = resizer.change(&file, SetAttr { size_bytes: Some(SIZE_MIN + 32), ..UNCHANGED });
     tokio::try_join!(resize, after(&sim, 50, store))?;
-    let is_reported = local.sync(&mapping.0, true).await.is_err();
+    local.sync(&mapping.0, true).await?;
     let found = peer.read(&peer.open(&[b"f0"], O_RDONLY).await?, SIZE_MIN..SIZE_MIN + 16).await?;
-    Ok(found == [u8::from(is_reported); 16])
+    Ok(found == [0; 16])
 }
 
 pub(super) async fn late_extension(Scene { sim, local, peer, file, .. }: Scene) -> Result<bool, Errno> {
@@ -122,34 +119,33 @@ pub(super) async fn spliced_zeroes(Scene { local, peer, file, .. }: Scene) -> Re
     Ok(peer.read(&remote, SIZE_MIN + 12..SIZE_MIN + 20).await? == b"data\0\0\0\0")
 }
 
-pub(super) async fn splice_beside_truncation(Scene { sim, local, peer, file, .. }: Scene) -> Result<bool, Errno> {
+pub(super) async fn splice_beside_truncation(
+    Scene { sim, local, peer, peer_fs, file, .. }: Scene,
+) -> Result<bool, Errno> {
     let (open, remote) = (local.open(&[b"f0"], O_RDWR).await?, peer.open(&[b"f0"], O_RDONLY).await?);
-    peer.change(&remote.inode, SetAttr { size_bytes: Some(100), ..UNCHANGED }).await?;
+    truncate_unannounced(&peer_fs, &file, 100).await?;
     let (writer, data) = (local.delayed(100 * MS, 0).splicing(), layout::pattern(7, PAGE_BYTES));
-    let (written, _) = tokio::join!(writer.write(&open, 0, &data), after(&sim, 20, local.stat(&file)));
-    Ok(written == Err(Errno::INTR) || peer.read(&remote, 0..PAGE_BYTES).await? == data)
+    tokio::try_join!(writer.write(&open, 0, &data), after(&sim, 20, local.stat(&file)))?;
+    Ok(peer.read(&remote, 0..PAGE_BYTES).await? == data)
 }
 
-pub(super) async fn repeated_splice(Scene { sim, local, peer, file, .. }: Scene) -> Result<bool, Errno> {
-    let (open, remote) = (local.open(&[b"f0"], O_RDWR).await?, peer.open(&[b"f0"], O_RDONLY).await?);
-    peer.change(&remote.inode, SetAttr { size_bytes: Some(100), ..UNCHANGED }).await?;
-    // The stall outlasts the first refusal, and ends between the copy and the request of the second write.
-    local.kernel.truncation_stall.store(SECOND, Ordering::Relaxed);
-    let data = [&[7; PAGE_BYTES as usize - 1][..], &[0]].concat();
-    let (eager, slow) = (local.delayed(0, 0).splicing(), local.delayed(2 * SECOND, 0).splicing());
-    let write = async {
-        sim.until(MS, || local.kernel.truncation_stall.load(Ordering::Relaxed) == 0).await;
-        for writer in [&eager, &slow, &eager] {
-            match writer.write(&open, 0, &data).await {
-                // The daemon invalidates the page of a failed write, which must not be that of the next one.
-                Err(Errno::INTR) => sim.sleep(10 * MS).await,
-                written => return written.map(|_| true),
-            }
-        }
-        Ok(false)
+pub(super) async fn gap_beside_write(Scene { sim, local, peer, .. }: Scene) -> Result<bool, Errno> {
+    let (open, remote) = (local.open(&[b"f0"], O_RDWR).await?, peer.open(&[b"f0"], O_WRONLY | O_APPEND).await?);
+    let mapping = local.map(&open).await?;
+    // The writer reads the size, and is preempted before it zeroes the gap.
+    local.kernel.gap_stall.store(30 * MS, Ordering::Relaxed);
+    let append_and_store = async {
+        peer.write(&remote, 0, b"peer").await?;
+        local.store(&mapping, SIZE_MIN - 4, b"data").await
     };
-    let (is_written, _) = tokio::join!(write, local.stat(&file));
-    Ok(is_written? && peer.read(&remote, 0..PAGE_BYTES).await? == data)
+    let writer = local.delayed(0, 0);
+    tokio::try_join!(writer.write(&open, SIZE_MIN + 100, b"more"), after(&sim, 1, append_and_store))?;
+    match local.sync(&open, true).await {
+        Err(ZEROES_IN_DOUBT) => {}
+        synced => synced?,
+    }
+    let found = peer.read(&peer.open(&[b"f0"], O_RDONLY).await?, SIZE_MIN - 4..SIZE_MIN + 108).await?;
+    Ok(found.starts_with(b"data") && found.windows(4).any(|bytes| bytes == b"peer"))
 }
 
 pub(super) async fn splice_beside_writeback(Scene { sim, local, peer, file, .. }: Scene) -> Result<bool, Errno> {
@@ -172,19 +168,21 @@ pub(super) async fn fault_beside_resize(Scene { sim, local, peer, file, .. }: Sc
     resized.map(|()| loaded.is_ok())
 }
 
-pub(super) async fn zeroes_beside_slow_probes(Scene { local, file, .. }: Scene) -> Result<bool, Errno> {
+pub(super) async fn zeroes_beside_slow_probes(Scene { local, peer, file, .. }: Scene) -> Result<bool, Errno> {
     let open = local.open(&[b"f0"], O_RDWR).await?;
     let (mapping, end) = (local.map(&open).await?, local.stat(&file).await?.size_bytes);
+    peer.write(&*peer.open(&[b"f0"], O_WRONLY).await?, end, b"data").await?;
     local.kernel.call_delay.store(100 * MS, Ordering::Relaxed);
-    local.write(&open, end, b"data").await?;
     local.store(&mapping, end, &[0; 4]).await?;
     Ok(local.sync(&open, true).await.is_ok() && local.read(&open, end..end + 4).await? == [0; 4])
 }
 
-pub(super) async fn read_beside_waiting_resize(Scene { sim, local, peer, file, .. }: Scene) -> Result<bool, Errno> {
+pub(super) async fn read_beside_waiting_resize(
+    Scene { sim, local, peer, peer_fs, file, .. }: Scene,
+) -> Result<bool, Errno> {
     let (open, remote) = (local.open(&[b"f0"], O_RDONLY).await?, peer.open(&[b"f0"], O_WRONLY).await?);
     local.stat(&file).await?;
-    peer.change(&remote.inode, SetAttr { size_bytes: Some(100), ..UNCHANGED }).await?;
+    truncate_unannounced(&peer_fs, &file, 100).await?;
     // The resize arrives behind the peer's write, for which this node must invalidate the pages of the READ.
     let resizer = local.delayed(80 * MS, 0);
     let resize = resizer.change(&file, SetAttr { size_bytes: Some(150), ..UNCHANGED });
@@ -203,17 +201,17 @@ pub(super) async fn read_beside_applied_resize(Scene { sim, local, peer, file, .
     let read = local.read_cached(&open, 200..204);
     let (resized, truncated, found) = tokio::join!(resize, after(&sim, 100, truncate), after(&sim, 300, read));
     resized.and(truncated)?;
-    Ok(found == Err(Errno::INTR) && local.read(&open, 200..204).await?.is_empty())
+    Ok(found.is_ok() && local.read(&open, 200..204).await?.is_empty() && file.size() == 100)
 }
 
-pub(super) async fn read_beside_extension(Scene { sim, local, peer, file, .. }: Scene) -> Result<bool, Errno> {
+pub(super) async fn read_beside_extension(Scene { sim, local, peer, peer_fs, file, .. }: Scene) -> Result<bool, Errno> {
     let (open, remote) = (local.open(&[b"f0"], O_RDWR).await?, peer.open(&[b"f0"], O_RDONLY | O_DIRECT).await?);
     local.stat(&file).await?;
     // The kernel begins a local resize before the READ, and sends it long afterwards.
     for (stall_ms, is_write) in [(500, true), (500, false), (1500, true), (1500, false)] {
         peer.change(&remote.inode, SetAttr { size_bytes: Some(SIZE_MIN), ..UNCHANGED }).await?;
         local.stat(&file).await?;
-        peer.change(&remote.inode, SetAttr { size_bytes: Some(100), ..UNCHANGED }).await?;
+        truncate_unannounced(&peer_fs, &file, 100).await?;
         let resizer = local.delayed(stall_ms * MS, 0);
         let resize = async {
             if is_write {
