@@ -174,10 +174,14 @@ pub fn fixtures() -> PathBuf {
     std::env::var_os("LUNFS_FIXTURES").map_or_else(|| repository().join("tests/fixtures"), PathBuf::from)
 }
 
-/// The version of the kernel whose features the daemon uses: at most 6.1 on the older I/O path.
+/// The version of the kernel whose features the daemon uses: at most 6.1 or 6.12 with [`FUSE_MINOR`].
 #[must_use]
 pub fn linux() -> (u32, u32) {
-    if is_path_emulated() { running_linux().min((6, 1)) } else { running_linux() }
+    match std::env::var(FUSE_MINOR).as_deref() {
+        Err(_) | Ok("") => running_linux(),
+        Ok("41") => running_linux().min((6, 12)),
+        Ok(_) => running_linux().min((6, 1)),
+    }
 }
 
 /// Version of the running kernel, its first two numbers.

@@ -130,13 +130,26 @@ fn cpu_seconds() -> f64 {
     [usage.ru_utime, usage.ru_stime].iter().map(|time| time.tv_sec as f64 + time.tv_usec as f64 / 1e6).sum()
 }
 
-/// Whether `test` is in the fixed third of the tests on mounts that CI runs on the I/O path of older kernels. Only its
-/// name decides, so adding a test moves no other.
-fn draws_older_path(test: &Command) -> bool {
-    let is_on_mounts = test.get_program().to_string_lossy().contains("/mount_suites-");
-    let name = test.get_args().filter_map(|argument| argument.to_str()).find(|argument| argument.contains("::"));
-    let is_drawn = name.is_some_and(|name| name.bytes().map(u32::from).sum::<u32>().is_multiple_of(3));
-    is_on_mounts && is_drawn && std::env::var_os("LUNFS_DRAWS_PATH").is_some()
+/// The version of FUSE that `test` negotiates instead of the one in its environment. CI runs a third of the tests on
+/// mounts as on Linux 6.1, and a sixth as on 6.12. Only the name decides, so adding a test moves no other. The soak's
+/// slices for older kernels run a third as on 6.12, by their seed.
+fn drawn_minor(test: &Command) -> Option<&'static str> {
+    if !test.get_program().to_string_lossy().contains("/mount_suites-") {
+        return None;
+    }
+    let name = test.get_args().filter_map(|argument| argument.to_str()).find(|argument| argument.contains("::"))?;
+    let lot: u64 = name.bytes().map(u64::from).sum();
+    let variable = |name| std::env::var(name).unwrap_or_default();
+    if variable("LUNFS_DRAWS_PATH").is_empty() {
+        let seed: u64 = variable("LUNFS_FIRST_SEED").parse().ok()?;
+        let is_older_slice = !variable("LUNFS_SOAK").is_empty() && variable("LUNFS_FUSE_MINOR") == "38";
+        return (is_older_slice && lot % 3 == seed % 3).then_some("41");
+    }
+    match lot % 6 {
+        0 | 3 => Some("38"),
+        1 => Some("41"),
+        _ => None,
+    }
 }
 
 /// Returns whether the test has passed.
@@ -151,9 +164,9 @@ fn run() -> io::Result<bool> {
     }
     let mut command = Command::new(program);
     command.args(arguments);
-    if draws_older_path(&command) {
-        eprintln!("isolate: this test runs with LUNFS_FUSE_MINOR=38");
-        command.env("LUNFS_FUSE_MINOR", "38");
+    if let Some(minor) = drawn_minor(&command) {
+        eprintln!("isolate: this test runs with LUNFS_FUSE_MINOR={minor}");
+        command.env("LUNFS_FUSE_MINOR", minor);
     }
     let test = Pid::from_child(&command.spawn()?);
     let status = loop {
