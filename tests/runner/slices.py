@@ -24,8 +24,8 @@ TESTS = {
     "locks-mounts": "busy_peer contention decision_log file_locks round_trips shared_programs shared_spool shipping",
     "coherence-seeds": "fuse_simulation",
     "coherence-mutants": "mount_mutants",
-    "coherence-caches": """async_io cache_coherence cache_protocol end_of_file kernel_cache kernel_traces notifications
-        open_files write_through""",
+    "coherence-caches": """appends async_io cache_coherence cache_protocol end_of_file kernel_cache kernel_traces
+        notifications open_files write_through""",
     "coherence-nodes": "coherence progress removed_elsewhere semantics several_nodes",
     "coherence-oracle": "mixed_oracle",
     "losses-seeds": "src::takeover::tracker::refusal_test",

@@ -80,6 +80,12 @@ impl Mapping {
         }
     }
 
+    /// The mapping as the buffer of a system call.
+    pub const fn as_buffer(&mut self) -> &mut [u8] {
+        // SAFETY: the mapping is `len` bytes long and lives as long as `self`, which is borrowed exclusively.
+        unsafe { std::slice::from_raw_parts_mut(self.at, self.len) }
+    }
+
     /// Writes the dirty pages to the file with msync(2).
     ///
     /// # Panics

@@ -19,7 +19,7 @@ esac
 """
 IMPORTER = r"""#!/usr/bin/perl
 open my $log, ">>", "/mydata/import.log" or die;
-select undef, undef, undef, 0.01 while syswrite $log, "x" x 4096;
+select undef, undef, undef, 0.01 while syswrite $log, "x" x 200;
 """
 
 
@@ -158,7 +158,7 @@ def contention(session: Session) -> None:
         node.write("/usr/local/sbin/importer", IMPORTER, 0o755)
         node.start("importer.service", "importer")
     # The shares in the table of contended files are averages, which take seconds to build up.
-    node1.wait_for("find /mydata/import.log -size +6M | grep .")
+    node1.wait_for("find /mydata/import.log -size +300k | grep .")
     session.show("monitoring.md#finding-what-slows-a-volume")
 
 

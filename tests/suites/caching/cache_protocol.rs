@@ -291,3 +291,20 @@ fn the_counter_check_passes_with_write_through() {
     drop(watch);
     nodes.end();
 }
+
+/// The daemon must see a caller's system call to give two racing renames one winner.
+#[test]
+fn a_daemon_refuses_callers_outside_its_pid_namespace() {
+    let _watchdog = Watchdog::minutes("callers outside the daemon's container", 3);
+    need::tools(&["unshare"]);
+    let Some(mut nodes) = Mounts::new("cache-protocol-hidden", 2) else { return };
+    let wrapper = nodes.path("lunfs");
+    let script = format!("#!/bin/sh\nexec unshare --pid --kill-child '{}' \"$@\"\n", need::lunfs().display());
+    std::fs::write(&wrapper, script).unwrap();
+    std::fs::set_permissions(&wrapper, Permissions::from_mode(0o755)).unwrap();
+    nodes.mounts.remove(0).umount();
+    nodes.mounts.insert(0, Mount::foreground_of(&wrapper, nodes.volume(), &nodes.dir(0), "rw"));
+    assert_eq!(File::create(nodes.dir(0).join("file")).unwrap_err().raw_os_error(), Some(libc::EPERM));
+    until("the log names the cause", Duration::from_secs(30), || nodes.mounts[0].log().contains("PID namespace"));
+    nodes.end();
+}

@@ -1,4 +1,4 @@
-//! After a lock grant, open(2) or fstat(2), every call that uses the kernel's `i_size` sees the end of the file.
+//! Every call that uses the kernel's `i_size` sees the end of the file that a peer's finished call has left.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // A failed check panics.
 
 use std::fs::File;
@@ -15,7 +15,7 @@ use lunfs_tests::mapping::Mapping;
 use lunfs_tests::mounts::Mounts;
 use lunfs_tests::need;
 use lunfs_tests::watchdog::Watchdog;
-use rustix::fs::{FlockOperation, fcntl_lock, flock};
+use rustix::fs::{FallocateFlags, FlockOperation, fallocate, flock};
 
 fn open(path: &Path) -> File {
     File::options().read(true).write(true).create(true).truncate(false).open(path).unwrap()
@@ -35,32 +35,46 @@ impl Drop for Stop<'_> {
 }
 
 #[test]
-fn a_size_set_on_another_node_is_used_after_lock_open_and_fstat() {
-    let _watchdog = Watchdog::minutes("sizes after a barrier", 5);
+fn a_size_set_on_another_node_is_used_at_once() {
+    let _watchdog = Watchdog::minutes("sizes that a peer sets", 5);
     let Some(nodes) = Mounts::new("end-of-file", 2) else { return };
     let path = nodes.dir(0).join("file");
-    let (here, there, scratch) = (open(&path), open(&nodes.dir(1).join("file")), open(&nodes.dir(0).join("scratch")));
-    for barrier in ["flock", "fcntl", "open", "fstat"] {
+    let (there, scratch) = (open(&nodes.dir(1).join("file")), open(&nodes.dir(0).join("scratch")));
+    for can_write in [false, true] {
+        let here = File::options().read(true).write(can_write).open(&path).unwrap();
         for call in SizeUser::ALL {
-            for size in [pages(5), pages(2), pages(7), 0] {
-                there.set_len(size).unwrap();
-                match barrier {
-                    "flock" => flock(&here, FlockOperation::LockExclusive).unwrap(),
-                    "fcntl" => fcntl_lock(&here, FlockOperation::LockShared).unwrap(),
-                    "open" => drop(open(&path)),
-                    _ => assert_eq!(here.metadata().unwrap().len(), size),
+            for (change, size) in [("write", 5), ("set", 2), ("allocate", 4), ("set", 7), ("write", 8), ("set", 0)] {
+                match change {
+                    "write" => there.write_all_at(&[1], pages(size) - 1).unwrap(),
+                    "allocate" => fallocate(&there, FallocateFlags::empty(), 0, pages(size)).unwrap(),
+                    _ => there.set_len(pages(size)).unwrap(),
                 }
-                assert_eq!(call.end_of(&here, 0, &scratch).unwrap(), size, "{call:?} after {barrier}");
-                flock(&here, FlockOperation::Unlock).unwrap();
+                assert_eq!(call.end_of(&here, 0, &scratch).unwrap(), pages(size), "{call:?} after {change}");
             }
         }
     }
-    drop((here, there, scratch));
+    drop((there, scratch));
     nodes.end();
 }
 
 #[test]
-fn a_lock_refreshes_the_size_on_a_covered_mount() {
+fn a_node_that_joins_later_raises_the_size_of_a_file_that_is_already_open() {
+    let _watchdog = Watchdog::minutes("a size from a new member", 5);
+    let Some(mut nodes) = Mounts::new("end-joined", 2) else { return };
+    nodes.mounts.pop().unwrap().umount();
+    let (here, scratch) = (open(&nodes.dir(0).join("file")), open(&nodes.dir(0).join("scratch")));
+    for size in 1..=3 {
+        let later = nodes.mount(1);
+        open(&later.path("file")).write_all_at(&[1], pages(size) - 1).unwrap();
+        assert_eq!(SizeUser::Fault.end_of(&here, 0, &scratch).unwrap(), pages(size));
+        later.umount();
+    }
+    drop((here, scratch));
+    nodes.end();
+}
+
+#[test]
+fn a_peers_size_reaches_a_covered_mount() {
     let _watchdog = Watchdog::minutes("sizes on a covered mount", 5);
     let Some(nodes) = Mounts::new("end-covered", 2) else { return };
     let dir = nodes.dir(0);
@@ -68,7 +82,6 @@ fn a_lock_refreshes_the_size_on_a_covered_mount() {
         (open(&dir.join("file")), open(&nodes.dir(1).join("file")), open(&dir.join("scratch")));
     run("mount", ["-t".as_ref(), "tmpfs".as_ref(), "cover".as_ref(), dir.as_os_str()]).ok();
     there.set_len(pages(3)).unwrap();
-    flock(&here, FlockOperation::LockExclusive).unwrap();
     let end = SizeUser::CopyFileRange.end_of(&here, 0, &scratch).unwrap();
     run("umount", [&dir]).ok();
     assert_eq!(end, pages(3));
@@ -176,7 +189,8 @@ fn a_lock_is_granted_while_an_append_waits_for_a_thaw() {
     nodes.end();
 }
 
-/// The kernel accepts no size during a local truncation. The freeze keeps that truncation waiting.
+/// The kernel accepts no size in a reply during a local truncation. The freeze keeps that truncation waiting, and the
+/// reader comes before or after it.
 #[test]
 fn a_peers_extension_is_used_after_an_fstat_beside_a_local_truncation() {
     // The commands below close inherited descriptors of the file.
@@ -200,11 +214,14 @@ fn a_peers_extension_is_used_after_an_fstat_beside_a_local_truncation() {
                 assert!(here.metadata().unwrap().len() >= pages(5));
                 call.end_of(&here, 0, &scratch).unwrap()
             });
-            until("the reader ends or waits", Duration::from_secs(30), || reader.is_finished() || waits("GETATTR"));
+            until("the reader ends or waits", Duration::from_secs(30), || {
+                reader.is_finished() || waits("GETATTR") || waits("READ")
+            });
             run(need::lunfs(), ["thaw".as_ref(), dir.as_os_str()]).ok();
             reader.join().unwrap()
         });
-        assert_eq!(end, pages(5), "{call:?}");
+        assert!(end == pages(7) || end == pages(5), "{call:?} ends at {end}");
+        assert_eq!(call.end_of(&here, 0, &scratch).unwrap(), pages(5), "{call:?}");
     }
     drop((here, there, scratch));
     nodes.end();
@@ -282,7 +299,7 @@ fn a_follower_and_appenders_do_not_wait_for_each_other() {
     });
     assert!(!seen.is_empty() && seen.iter().all(|byte| *byte == RECORD[0]), "the follower has read other data");
     let log = nodes.mounts[0].log();
-    assert!(!log.contains("waited in vain"), "{log}");
+    assert!(!log.contains("not accepted a smaller size"), "{log}");
     drop(follower);
     nodes.end();
 }

@@ -1,5 +1,6 @@
 //! Cache coherence: no node sees stale names, attributes or data after another node has changed them.
 //!
+//! - `appends`: appends of several nodes stay whole and land at the end of the file.
 //! - `cache_coherence`: a reader with warm caches sees each change that a writer on another node has completed.
 //! - `cache_protocol`: each step of the protocol is necessary, because a scenario shows stale data without it.
 //! - `coherence`: two to eight nodes use the same names and files concurrently, and see one filesystem.
@@ -10,6 +11,7 @@
 //! - `removed_elsewhere`: one node removes or moves a file or directory that another node uses or has cached.
 //! - `write_through`: descriptors that write through the page cache give the same results as direct ones.
 
+mod appends;
 mod cache_coherence;
 mod cache_protocol;
 mod coherence;

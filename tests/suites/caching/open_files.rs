@@ -5,6 +5,7 @@
 use std::fs::{File, OpenOptions, Permissions};
 use std::io::{BufRead, BufReader, Lines, Write};
 use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt, chown};
+use std::os::unix::process::ExitStatusExt;
 use std::path::Path;
 use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
 
@@ -189,5 +190,24 @@ fn stores_to_a_mapping_are_found_by_seek_data() {
     file.read_exact_at(&mut byte, 32 << 10).unwrap();
     assert_eq!(byte, [1]);
     drop((mapping, file));
+    nodes.end();
+}
+
+#[test]
+fn a_store_into_a_hole_that_does_not_fit_the_volume_raises_sigbus() {
+    const STORES: &str = "import mmap, os, sys; mmap.mmap(os.open(sys.argv[1], os.O_RDWR), 0).write(b'r' * (16 << 20))";
+    need::linux_at_least((5, 14), "writable shared mappings");
+    need::tools(&["python3"]);
+    let _watchdog = Watchdog::minutes("a mapping on a full volume", 5);
+    let Some(nodes) = Mounts::sized("open-holes", 2, "128M") else { return };
+    let [output, filler] = ["output", "filler"].map(|name| nodes.dir(0).join(name));
+    let space = rustix::fs::statvfs(nodes.dir(0)).unwrap();
+    std::fs::write(&filler, vec![1; usize::try_from(space.f_bavail * space.f_frsize).unwrap() - (8 << 20)]).unwrap();
+    File::create(&output).unwrap().set_len(16 << 20).unwrap();
+    let store = || Command::new("python3").args(["-c", STORES]).arg(&output).status().unwrap();
+    assert_eq!(store().signal(), Some(libc::SIGBUS));
+    File::create(filler).unwrap().sync_all().unwrap();
+    assert!(store().success());
+    assert!(std::fs::read(nodes.dir(1).join("output")).unwrap() == vec![b'r'; 16 << 20]);
     nodes.end();
 }

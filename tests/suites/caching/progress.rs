@@ -3,13 +3,15 @@
 
 use std::fs::{self, File};
 use std::io::{self, BufRead, BufReader, ErrorKind};
-use std::os::unix::fs::{FileExt, chown};
+use std::os::unix::fs::{FileExt, OpenOptionsExt, chown};
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread;
+use std::time::Duration;
 
 use lunfs_tests::command::run;
+use lunfs_tests::mapping::Mapping;
 use lunfs_tests::mounts::Mounts;
 use lunfs_tests::need;
 use lunfs_tests::rng::{Rng, seed};
@@ -109,5 +111,40 @@ fn freezes_end_beside_stores_writes_and_appends_to_one_file() {
     }
     assert!(writers.wait().unwrap().success());
     drop(watch);
+    nodes.end();
+}
+
+/// Each role needs the inode lock or a locked page of another. A stall of seconds for each call exceeds the watchdog.
+#[test]
+fn direct_reads_and_writes_progress_beside_stores_to_a_mapping() {
+    const PAGES: usize = 256;
+    need::older_path();
+    let _watchdog = Watchdog::minutes("direct I/O beside a mapping", 2);
+    let Some(nodes) = Mounts::new("progress-direct", 1) else { return };
+    let path = nodes.dir(0).join("file");
+    fs::write(&path, vec![1; PAGES << 12]).unwrap();
+    let unfinished = AtomicU64::new(6);
+    thread::scope(|scope| {
+        for role in 0..6 {
+            let (path, unfinished) = (&path, &unfinished);
+            scope.spawn(move || {
+                let flags = if role % 3 == 0 { 0 } else { libc::O_DIRECT };
+                let file = File::options().read(true).write(role % 3 != 1).custom_flags(flags).open(path).unwrap();
+                let mapping = (role % 3 == 0).then(|| Mapping::shared(&file, PAGES << 12));
+                let (mut rng, mut page) = (Rng::new(role), [1; 4096]);
+                for turn in (1..).take_while(|_| unfinished.load(Ordering::Relaxed) > 0) {
+                    let at = rng.index(PAGES) << 12;
+                    match &mapping {
+                        Some(mapping) => mapping.store(at, u64::MAX),
+                        None if role % 3 == 1 => file.read_exact_at(&mut page, at as u64).unwrap(),
+                        None => file.write_all_at(&page, at as u64).unwrap(),
+                    }
+                    assert!(!page.contains(&0));
+                    unfinished.fetch_sub((turn == 200).into(), Ordering::Relaxed);
+                    thread::sleep(Duration::from_millis(1));
+                }
+            });
+        }
+    });
     nodes.end();
 }

@@ -3,6 +3,7 @@
 
 use std::fs::{File, Permissions};
 use std::io::{ErrorKind, Read, Seek, SeekFrom, Write};
+use std::os::fd::AsRawFd;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::thread;
 use std::time::Duration;
@@ -239,5 +240,27 @@ fn renames_of_and_between_the_same_directories_do_not_deadlock() {
             }
         }
     });
+    nodes.end();
+}
+
+#[test]
+fn the_parent_of_an_open_directory_follows_a_peers_move() {
+    let _watchdog = Watchdog::minutes("a moved working directory", 5);
+    let Some(nodes) = Mounts::apart("nodes-moved", 2) else { return };
+    let [mover, user] = [0, 1].map(|node| nodes.dir(node));
+    for place in ["0/job", "1", "2"] {
+        std::fs::create_dir_all(mover.join(place)).unwrap();
+    }
+    let job = File::open(user.join("0/job")).unwrap();
+    let link = std::path::PathBuf::from(format!("/proc/self/fd/{}", job.as_raw_fd()));
+    for (from, to) in [("0", "1"), ("1", "2"), ("2", "0")] {
+        if from == "2" {
+            run(need::lunfs(), ["restart".as_ref(), user.as_os_str()]).ok();
+        }
+        std::fs::rename(mover.join(from).join("job"), mover.join(to).join("job")).unwrap();
+        assert_eq!(link.read_link().unwrap(), user.join(to).join("job"));
+        assert_eq!(link.join("..").metadata().unwrap().ino(), mover.join(to).metadata().unwrap().ino());
+    }
+    drop(job);
     nodes.end();
 }

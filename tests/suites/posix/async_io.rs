@@ -1,9 +1,9 @@
 //! Asynchronous direct I/O on a shared mount.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // A failed check panics.
 
-use std::fs::{File, Permissions};
+use std::fs::File;
 use std::io::{self, Write};
-use std::os::unix::fs::{FileExt, OpenOptionsExt, PermissionsExt};
+use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::panic::AssertUnwindSafe;
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -15,7 +15,6 @@ use std::time::Duration;
 use control::activity::Activity;
 use lunfs_tests::command::{run, until};
 use lunfs_tests::mapping::Mapping;
-use lunfs_tests::mount::Mount;
 use lunfs_tests::mounts::Mounts;
 use lunfs_tests::nodes::Io;
 use lunfs_tests::watchdog::Watchdog;
@@ -261,25 +260,6 @@ fn the_parts_of_a_large_append_keep_their_order() {
 fn an_append_that_fills_the_volume_keeps_the_appends_of_a_peer() {
     let _watchdog = Watchdog::minutes("an AIO append on a full volume", 3);
     let Some(nodes) = Mounts::sized("aio-full", 2, "128M") else { return };
-    assert_failed_appends_keep_those_of_the_peer(nodes);
-}
-
-/// Such a daemon cannot tell the kernel's truncation from one by the process.
-#[test]
-fn a_daemon_that_cannot_see_the_writer_keeps_the_appends_of_a_peer() {
-    let _watchdog = Watchdog::minutes("an AIO append from outside the daemon's container", 3);
-    need::tools(&["unshare"]);
-    let Some(mut nodes) = Mounts::sized("aio-hidden", 2, "128M") else { return };
-    let wrapper = nodes.path("lunfs");
-    let script = format!("#!/bin/sh\nexec unshare --pid --kill-child '{}' \"$@\"\n", need::lunfs().display());
-    std::fs::write(&wrapper, script).unwrap();
-    std::fs::set_permissions(&wrapper, Permissions::from_mode(0o755)).unwrap();
-    nodes.mounts.remove(0).umount();
-    nodes.mounts.insert(0, Mount::foreground_of(&wrapper, nodes.volume(), &nodes.dir(0), "rw"));
-    assert_failed_appends_keep_those_of_the_peer(nodes);
-}
-
-fn assert_failed_appends_keep_those_of_the_peer(nodes: Mounts) {
     let [ours, theirs] = [0, 1].map(|node| nodes.dir(node).join("log"));
     let (file, reserve) = (open_direct(&ours, libc::O_APPEND), nodes.dir(0).join("room"));
     std::fs::write(&theirs, [1; BLOCK]).unwrap();
@@ -298,6 +278,40 @@ fn assert_failed_appends_keep_those_of_the_peer(nodes: Mounts) {
     }
     assert_complete(aio::write(&file, &[(0, &[4; BLOCK])], || ()), BLOCK);
     drop((file, filler));
+    nodes.end();
+}
+
+/// Each read of the peer invalidates the mapping, whose pages the kernel has pinned for the next AIO.
+#[test]
+fn an_asynchronous_read_into_a_mapping_reaches_its_file_or_fails() {
+    const LEN: usize = 8 * BLOCK;
+    need::linux_at_least((5, 14), "writable shared mappings");
+    let _watchdog = Watchdog::minutes("AIO into a mapping", 5);
+    let Some(nodes) = Mounts::new("aio-mapping", 2) else { return };
+    let [input, output] = ["input", "output"].map(|name| nodes.dir(0).join(name));
+    std::fs::write(&input, (1..=16).flat_map(|block| vec![block; LEN]).collect::<Vec<u8>>()).unwrap();
+    std::fs::write(&output, vec![0; LEN]).unwrap();
+    let loader = std::thread::spawn(move || {
+        let (input, output) = (open_direct(&input, 0), File::options().read(true).write(true).open(output).unwrap());
+        let (mut mapping, mut stored) = (Mapping::shared(&output, LEN), vec![0; LEN]);
+        let mut loaded = 0;
+        for block in (1..=16_u8).cycle().take(need::amounts(400, 3000, 30_000)) {
+            if let Err(error) = aio::read(&input, &[u64::from(block - 1) * LEN as u64], mapping.as_buffer()).remove(0) {
+                assert_eq!(error.kind(), io::ErrorKind::WouldBlock);
+                continue;
+            }
+            loaded += 1;
+            mapping.sync();
+            output.read_exact_at(&mut stored, 0).unwrap();
+            assert!(stored.iter().all(|byte| *byte == block), "block {block} is lost");
+        }
+        println!("{loaded} reads have succeeded");
+    });
+    while !loader.is_finished() {
+        std::fs::read(nodes.dir(1).join("output")).unwrap();
+        std::thread::sleep(Duration::from_millis(20));
+    }
+    loader.join().unwrap();
     nodes.end();
 }
 

@@ -130,8 +130,9 @@ fn df_and_generators_answer_while_a_failed_node_holds_the_root_directory() {
     let (a, far) = (site.mount("a", "rw"), site.mount_far("c", free_port()));
     fs::write(a.path("far"), "").unwrap();
     eventually("the far node has written", || site.scratch.path("written").exists());
-    let namespace = format!("/proc/{}/ns/mnt", far.0.id());
-    bash(r#"nsenter --mount="$1" touch "$2/c/new""#, [Path::new(&namespace), site.scratch.dir()]).ok();
+    let namespace = format!("/proc/{}/ns", far.0.id());
+    let script = r#"nsenter --mount="$1/mnt" --pid="$1/pid_for_children" touch "$2/c/new""#;
+    bash(script, [Path::new(&namespace), site.scratch.dir()]).ok();
     drop(far);
     eventually("the node is unfenced", || lunfs(&[&"status", &a.dir()]).stdout.contains("BLOCKED"));
 

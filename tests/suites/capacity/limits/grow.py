@@ -6,7 +6,7 @@ grow.py free DIR          does those that take none
 
 A line for each: its name, its errno or "ok", and what it has changed, all between tabs.
 """
-import ctypes, errno, hashlib, mmap, os, stat, sys
+import ctypes, errno, hashlib, mmap, os, signal, stat, sys
 
 LIBC = ctypes.CDLL(None, use_errno=True)
 BLOCK = 4096
@@ -49,13 +49,17 @@ def copy(source, target):
 
 
 def mapped(path):
-    fd = os.open(path, os.O_RDWR)
-    try:
-        with mmap.mmap(fd, 20 * BLOCK) as memory:
-            memory[10 * BLOCK] = 1
-            memory.flush()
-    finally:
-        os.close(fd)
+    # A full volume raises SIGBUS, so a child makes the store.
+    if (child := os.fork()) == 0:
+        try:
+            with mmap.mmap(os.open(path, os.O_RDWR), 20 * BLOCK) as memory:
+                memory[10 * BLOCK] = 1
+                memory.flush()
+        except OSError as error:
+            os._exit(error.errno)
+        os._exit(0)
+    if status := os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]):
+        raise OSError(errno.ENOSPC if status == -signal.SIGBUS else status, "map")
 
 
 def file(path, size=0, at=0):

@@ -182,6 +182,8 @@ fn the_sync_of_an_old_file_fails_if_the_replacement_of_its_directory_was_lost() 
     let shell = |dir: &Path, script| session(&format!(r#"cd "$1"; {script}"#), [dir]);
     shell(pair.peer.dir(), "mkdir old new; touch old/file new/file; ln -s old link; sync .").ok();
     for (change, check) in [("ln -sfn new link", "sync link/file"), ("mv old gone; mv new old", "sync old/file")] {
+        // A peer that caches a moved directory looks it up, and that commits the move.
+        pair.peer.evict_unused();
         shell(pair.node.dir(), change).ok();
         pair.node.crash();
         pair.loss(|loss| loss["is_refusing"] == false);
