@@ -67,6 +67,11 @@ pub trait Kernel: std::fmt::Debug + Send + Sync {
         Box::pin(std::future::ready(false))
     }
 
+    /// Whether `thread` is known to be faulting in the buffer of an AIO or io_uring request.
+    fn pins_async_buffer(&self, _thread: u32) -> KernelCall<bool> {
+        Box::pin(std::future::ready(false))
+    }
+
     /// Whether `thread` is known to be in a call that needs attributes only for permission checks, such as open(2).
     fn only_checks_permissions(&self, _thread: u32) -> KernelCall<bool> {
         Box::pin(std::future::ready(false))

@@ -62,6 +62,18 @@ pub fn is_in_fault(thread: u32) -> bool {
     system_call(thread).is_some_and(|call| call.is_fault())
 }
 
+/// Whether `thread` is known to be faulting in the buffer of an AIO or io_uring request.
+pub fn pins_async_buffer(thread: u32) -> bool {
+    proc::text(thread, "stack").is_ok_and(|stack| is_fault_in_submission(&stack))
+}
+
+/// These names are those of system calls and thread functions, which no compiler inlines.
+fn is_fault_in_submission(stack: &str) -> bool {
+    let submitters = ["sys_io_submit", "sys_io_uring_enter", "io_wq_worker", "io_sq_thread"];
+    let mut callers = functions(stack).skip_while(|function| *function != "handle_mm_fault");
+    callers.any(|function| submitters.iter().any(|name| function.ends_with(name)))
+}
+
 /// Whether `thread` is known to be in a call that needs attributes only for permission checks.
 pub fn only_checks_permissions(thread: u32) -> bool {
     // The thread may not have gone to sleep yet. To wait for that would take longer than to ask a peer.
@@ -97,6 +109,16 @@ mod tests {
         for number in [248, libc::SYS_io_uring_enter, 9999] {
             assert_eq!(is_write(&call(number)), None);
         }
+    }
+
+    #[test]
+    fn only_a_fault_below_a_submission_pins_an_asynchronous_buffer() {
+        let stack =
+            |names: &str| names.split(' ').map(|name| format!("[<0>] {name}+0x1/0x2\n")).collect::<Vec<_>>().concat();
+        assert!(is_fault_in_submission(&stack("filemap_fault handle_mm_fault fuse_direct_io __x64_sys_io_submit")));
+        assert!(is_fault_in_submission(&stack("filemap_fault handle_mm_fault io_read io_wq_worker")));
+        assert!(!is_fault_in_submission(&stack("filemap_fault handle_mm_fault fuse_direct_io ksys_read")));
+        assert!(!is_fault_in_submission(&stack("filemap_read io_read __do_sys_io_uring_enter")));
     }
 
     #[test]

@@ -61,11 +61,7 @@ impl SizeUser {
             Self::Aio => {
                 let flags = rustix::fs::fcntl_getfl(file)?;
                 rustix::fs::fcntl_setfl(file, flags | OFlags::DIRECT)?;
-                // The daemon refuses the read while it invalidates another file that this process maps.
-                let is_answered =
-                    |read: &io::Result<u64>| !read.as_ref().is_err_and(|it| it.kind() == io::ErrorKind::WouldBlock);
-                let read = std::iter::repeat_with(|| read_asynchronously(file, from)).take(10_000).find(is_answered);
-                let read = read.unwrap_or_else(|| Err(io::ErrorKind::WouldBlock.into()));
+                let read = read_asynchronously(file, from);
                 rustix::fs::fcntl_setfl(file, flags)?;
                 at += read?;
             }

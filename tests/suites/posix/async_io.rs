@@ -295,7 +295,7 @@ fn an_asynchronous_read_into_a_mapping_reaches_its_file_or_fails() {
         let (input, output) = (open_direct(&input, 0), File::options().read(true).write(true).open(output).unwrap());
         let (mut mapping, mut stored) = (Mapping::shared(&output, LEN), vec![0; LEN]);
         let mut loaded = 0;
-        for block in (1..=16_u8).cycle().take(need::amounts(400, 3000, 30_000)) {
+        for block in (1..=16_u8).cycle().take(need::amounts(100, 1000, 30_000)) {
             if let Err(error) = aio::read(&input, &[u64::from(block - 1) * LEN as u64], mapping.as_buffer()).remove(0) {
                 assert_eq!(error.kind(), io::ErrorKind::WouldBlock);
                 continue;

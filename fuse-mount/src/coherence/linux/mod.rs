@@ -144,6 +144,10 @@ impl Kernel for Linux {
         self.spawn_call(move |_| caller::is_in_fault(thread))
     }
 
+    fn pins_async_buffer(&self, thread: u32) -> KernelCall<bool> {
+        self.spawn_call(move |_| caller::pins_async_buffer(thread))
+    }
+
     fn only_checks_permissions(&self, thread: u32) -> KernelCall<bool> {
         self.spawn_call(move |_| caller::only_checks_permissions(thread))
     }

@@ -5,9 +5,9 @@
 //! READ, the daemon looks up where its buffer is, and writes the data to the mapped file itself. An invalidation waits
 //! for the replies to undisturbed READs.
 //!
-//! The buffer of an asynchronous read cannot be looked up. Such a READ fails with EAGAIN if its process maps a file
-//! that may have been invalidated since the kernel pinned the buffer, which was after the thread's previous READ had
-//! begun. io_uring then submits it again.
+//! The buffer of an asynchronous read cannot be looked up, but the page fault that pins it shows which file is used in
+//! that way. Such a READ fails with EAGAIN if its process maps one of those files, and that may have been invalidated
+//! since the thread's previous READ began. Other programs, such as databases that use AIO beside a mapping, get no error.
 
 use std::sync::Arc;
 
@@ -45,7 +45,7 @@ impl Drop for DroppedPins {
             OptionFuture::from(cache.kernel().map(|kernel| kernel.await_queued(vec![node]))).await;
             let mut table = cache.table.lock();
             let now = table.tick();
-            if let Some((running, ended)) = table.pages.direct_reads.invalidated.get_mut(&node) {
+            if let Some((running, ended)) = table.pages.direct_reads.async_buffers.get_mut(&node) {
                 (*running, *ended) = (running.saturating_sub(1), now);
             }
         });
@@ -77,10 +77,23 @@ impl KernelCache {
         Some(Disturbance(self))
     }
 
-    /// Counts an invalidation of pages that a mapping can dirty, until the result is dropped.
-    pub(super) fn drop_pinned(self: &Arc<Self>, node: FuseNodeId) -> DroppedPins {
-        self.table.lock().pages.direct_reads.invalidated.entry(node).or_default().0 += 1;
-        DroppedPins(Arc::clone(self), node)
+    /// Counts an invalidation of a file that serves as an asynchronous buffer, until the result is dropped.
+    pub(super) fn drop_pinned(self: &Arc<Self>, node: FuseNodeId) -> Option<DroppedPins> {
+        self.table.lock().pages.direct_reads.async_buffers.get_mut(&node)?.0 += 1;
+        Some(DroppedPins(Arc::clone(self), node))
+    }
+
+    /// Records whether the running READ fills the pages of an asynchronous buffer.
+    pub(super) async fn note_async_buffer(&self, requester: &Requester, node: FuseNodeId) {
+        let is_new = self.has_mappers(node) && !self.table.lock().pages.direct_reads.async_buffers.contains_key(&node);
+        let Some(kernel) = self.kernel().filter(|_| is_new && requester.thread != 0) else { return };
+        if kernel.pins_async_buffer(requester.thread).await && self.has_mappers(node) {
+            let mut table = self.table.lock();
+            // The thread may have pinned earlier pages of its buffer.
+            let is_disturbed = table.pages.direct_reads.disturbed_files.contains(&node);
+            let ended = if is_disturbed { table.tick() } else { Ticket::default() };
+            table.pages.direct_reads.async_buffers.entry(node).or_insert((0, ended));
+        }
     }
 
     /// Called before a direct READ of `node` that `began` then returns `len` bytes from `offset`. Returns the parts
@@ -110,7 +123,7 @@ impl KernelCache {
         };
         // A thread can have further asynchronous reads in flight when it gets a reply.
         let is_undisturbed = |reads: &DirectReads| {
-            let has_dropped = reads.invalidated.keys().any(|node| reads.may_have_dropped(*node, since));
+            let has_dropped = reads.async_buffers.keys().any(|node| reads.may_have_dropped(*node, since));
             reads.disturbed_files.is_empty() || reads.undisturbed.contains(&thread) && !has_dropped
         };
         if hold_reply_if(&is_undisturbed) {

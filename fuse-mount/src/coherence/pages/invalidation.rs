@@ -111,7 +111,7 @@ impl PageInvalidation {
         );
         let mut notified = std::pin::pin!(cache.while_serving(async {
             let disturbance = cache.disturb(node);
-            let _dropped = disturbance.as_ref().map(|_| cache.drop_pinned(node));
+            let _dropped = disturbance.as_ref().and_then(|_| cache.drop_pinned(node));
             if let Some(disturbance) = &disturbance {
                 disturbance.await_replies().await;
             }

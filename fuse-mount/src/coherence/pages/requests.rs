@@ -105,7 +105,19 @@ impl Coherence {
         if reader == Reader::Process {
             return self.read_directly(requester, cache, ino, range, len).await;
         }
-        let node = FuseNodeId(ino.get());
+        let noted = cache.note_async_buffer(requester, FuseNodeId(ino.get()));
+        tokio::join!(noted, self.fill_pages(requester, cache, ino, range, len)).1
+    }
+
+    async fn fill_pages(
+        &self,
+        requester: &Requester,
+        cache: &Arc<KernelCache>,
+        ino: InodeNo,
+        range: Range<u64>,
+        len: u32,
+    ) -> Result<ReadData, Errno> {
+        let (node, offset) = (FuseNodeId(ino.get()), range.start);
         let (mut waited, mut has_reserved) = (Duration::ZERO, false);
         loop {
             let reading = cache.begin_read(requester, node, range.clone()).await?;

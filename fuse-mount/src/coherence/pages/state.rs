@@ -37,16 +37,16 @@ impl PageState {
 pub(super) struct DirectReads {
     /// The files whose pages were invalidated or written back, for as long as they can be mapped for writing.
     pub(super) disturbed_files: HashSet<FuseNodeId>,
-    /// For those that were invalidated: the number of invalidations whose READs may still be queued, and when the last
-    /// one ended.
-    pub(super) invalidated: HashMap<FuseNodeId, (usize, Ticket)>,
+    /// The files whose mappings are buffers of asynchronous I/O. For each, the number of invalidations whose READs may
+    /// still be queued, and when the last one ended.
+    pub(super) async_buffers: HashMap<FuseNodeId, (usize, Ticket)>,
     /// Requests up to this sequence number may have pinned pages that were cached under an earlier daemon.
     pub(super) last_inherited: u64,
     /// Invalidations and writebacks of such pages (*disturbances*) in progress.
     pub(super) disturbances: usize,
     /// The threads that have had a reply since the last disturbance, and so have pinned their buffers after it.
     pub(super) undisturbed: HashSet<u32>,
-    /// When the last READ of each thread began, while any file is in `invalidated`.
+    /// When the last READ of each thread began, while any file is in `async_buffers`.
     last_reads: HashMap<u32, Ticket>,
     /// The unsent replies to undisturbed READs. An invalidation waits for them.
     pub(super) replies: usize,
@@ -56,20 +56,20 @@ impl DirectReads {
     /// Forgets a file that can no longer be mapped for writing.
     pub(super) fn forget(&mut self, node: FuseNodeId) {
         self.disturbed_files.remove(&node);
-        self.invalidated.remove(&node);
+        self.async_buffers.remove(&node);
     }
 
     /// Records that a READ of `thread` `began`. Returns when its previous one did, or the earliest time if none is
     /// known.
     pub(super) fn begin(&mut self, thread: u32, began: Ticket) -> Ticket {
-        if self.invalidated.is_empty() || self.last_reads.len() >= THREADS_MAX {
+        if self.async_buffers.is_empty() || self.last_reads.len() >= THREADS_MAX {
             self.last_reads.clear();
         }
-        if self.invalidated.is_empty() { began } else { self.last_reads.insert(thread, began).unwrap_or_default() }
+        if self.async_buffers.is_empty() { began } else { self.last_reads.insert(thread, began).unwrap_or_default() }
     }
 
     /// Whether an invalidation of `node` may have dropped pages that a READ has pinned `since` then.
     pub(super) fn may_have_dropped(&self, node: FuseNodeId, since: Ticket) -> bool {
-        self.invalidated.get(&node).is_some_and(|(running, ended)| *running > 0 || *ended > since)
+        self.async_buffers.get(&node).is_some_and(|(running, ended)| *running > 0 || *ended > since)
     }
 }
