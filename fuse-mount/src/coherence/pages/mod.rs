@@ -45,7 +45,7 @@ use fuse::{Errno, FuseNodeId, Requester};
 use futures_util::future::join_all;
 use futures_util::{FutureExt, StreamExt};
 
-use super::cache::KernelCache;
+use super::cache::{KernelCache, POLL};
 use super::probes::unless_killed;
 use super::table::{CacheTable, CachedInode};
 use super::timeouts::YIELD_MAX;
@@ -298,7 +298,12 @@ impl KernelCache {
         let is_invalidating = |file: &CachedFile| file.invalidators > 0;
         if self.file_matches(node, is_invalidating) {
             tracing::debug!(inode = node.0, reason = "pages are being invalidated", "GETATTR waits");
+            let (began, is_for_write) = (self.now(), self.size_matches(node, |it| it.is_serving() && it.is_writing()));
             self.clock.timeout(YIELD_MAX, self.wait_while(node, is_invalidating)).await;
+            // The writer gets as much time again. Otherwise a follower that polls would make each append invalidate.
+            if is_for_write {
+                self.clock.sleep(self.now().saturating_sub(began).min(POLL * 4)).await;
+            }
         }
     }
 
