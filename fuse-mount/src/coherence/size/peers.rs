@@ -155,13 +155,17 @@ impl KernelCache {
         self.wait_until(|table| table.watches.is_announced(node) || table.watches.own(node).is_none()).await;
     }
 
-    /// Ends the watch of a file that the kernel has evicted.
+    /// Ends the watch of a file that the kernel has evicted. A peer that still counts on it only makes one needless call,
+    /// so the next announcement carries that.
     pub(in super::super) fn unwatch_evicted(self: &Arc<Self>, node: FuseNodeId) {
         let mut table = self.table.lock();
         if table.watches.own(node).is_some() && !table.is_known(node) && !table.is_open(node) {
             table.watches.unwatch(node);
+            let is_full = table.watches.fills_message();
             drop(table);
-            self.send_watches();
+            if is_full {
+                self.send_watches();
+            }
         }
     }
 

@@ -120,6 +120,10 @@ impl Watches {
         });
     }
 
+    pub(super) fn fills_message(&self) -> bool {
+        self.unsent.len() >= FILES_MAX
+    }
+
     /// The changes for the next announcement.
     pub(super) fn take_unsent(&mut self) -> Vec<(u64, bool)> {
         let next = std::iter::from_fn(|| self.unsent.pop_first());
