@@ -93,11 +93,20 @@ pub(super) async fn drive_run(sim: Arc<Simulation>, daemon: daemon::Daemon) {
     if let Some(snapshot) = snapshot {
         return roll_back(&sim, &snapshot).await;
     }
-    for process in sim.processes() {
+    let asked = sim.processes();
+    for process in &asked {
         process.unmount.notify_one();
         sim.sleep_between(0, 100 * MS).await;
     }
-    settle(&sim, "unmount", || sim.processes().is_empty()).await;
+    let last = asked.iter().map(|process| process.pid).max();
+    drop(asked);
+    settle(&sim, "unmount", || {
+        // A daemon can learn only now that the last fault has evicted it. Its successor has not been asked.
+        let processes = sim.processes();
+        processes.iter().filter(|process| Some(process.pid) > last).for_each(|process| process.unmount.notify_one());
+        processes.is_empty()
+    })
+    .await;
     sim.finish();
 }
 
