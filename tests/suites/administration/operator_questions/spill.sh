@@ -3,6 +3,10 @@
 
 set -eu
 
+# The program may be below /var/tmp, which is about to be covered.
+rm /run/bin/lunfs
+touch /run/bin/lunfs
+mount --bind "$2" /run/bin/lunfs
 mount -t tmpfs spill /var/tmp
 node a
 head -c 64M /dev/zero > a/image
