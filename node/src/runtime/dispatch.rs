@@ -253,21 +253,22 @@ impl Core {
         let mut stalled = 0;
         let mut unreachable = 0;
         loop {
-            let (lease, dead_after, reaches_all) = member.inspect(|node| {
+            let (times, dead_after, reaches_all) = member.inspect(|node| {
                 let membership = node.membership();
                 let epoch = membership.epoch();
                 let reaches_all = membership
                     .peer_statuses(member.now())
                     .iter()
                     .all(|peer| peer.is_reachable || !epoch.has(peer.node));
-                (epoch.lease.times().lease, membership.dead_after(), reaches_all)
+                (epoch.lease.times(), membership.dead_after(), reaches_all)
             });
-            let allowance = |limit: Span| limit.0.saturating_sub(lease.part(3, 2).0).max(lease.part(1, 4).0);
+            // The gate closes one step before the lease ends, which is the earliest time of an eviction.
+            let step = times.gate_guard().0;
+            let allowance = |limit: Span| limit.0.saturating_sub(times.lease.part(3, 2).0).max(step);
             if unreachable >= allowance(dead_after.span()) || stalled >= allowance(dead_after.disk_stall()) {
                 return;
             }
             // Time is counted in steps and not read from the clock, so that a pause of the machine does not count.
-            let step = lease.part(1, 20).0;
             self.clock.sleep(Duration::from_micros(step)).await;
             stalled += step;
             unreachable = if reaches_all { 0 } else { unreachable + step };

@@ -64,6 +64,7 @@ impl DentryRecord {
 
     pub(super) fn matches(&self, entry: Option<(FuseNodeId, Link)>) -> bool {
         self.target == entry.map(|(node, _)| node)
+            && !self.stored.as_ref().is_some_and(|stored| stored.is_stale())
             && entry.is_none_or(|(_, link)| !self.is_inherited || self.is_same_file(link.kind, link.formal))
     }
 

@@ -13,6 +13,10 @@ const TARGET: usize = 1;
 const GENERATION: usize = 2;
 const NAME: usize = 3;
 
+/// A target that no directory entry has.
+const STALE: u64 = u64::MAX;
+const TABLES: [LedgerTable; 2] = [LedgerTable::Dentries, LedgerTable::WideDentries];
+
 /// One daemon's access to the dentries of a ledger.
 #[derive(Debug)]
 pub(crate) struct DentryStore {
@@ -28,12 +32,23 @@ pub struct StoredDentry {
     record: LedgerRecord,
 }
 
+impl Ledger {
+    /// Marks the dentries that `select` chooses by parent and name, as [`StoredDentry::mark_stale`] does.
+    pub(in super::super) fn mark_dentries_stale(&self, select: impl Fn(FuseNodeId, &[u8]) -> bool) {
+        for record in TABLES.into_iter().flat_map(|table| self.records(table)) {
+            if select(FuseNodeId(record.get(PARENT)), &record.bytes(NAME)) {
+                record.set(TARGET, STALE);
+            }
+        }
+    }
+}
+
 impl DentryStore {
     /// Opens the store, and returns it with the dentries of earlier daemons.
     pub(crate) fn open(ledger: &Arc<Ledger>) -> (Arc<Self>, Vec<StoredDentry>) {
         let store = Arc::new(Self { ledger: Arc::clone(ledger), is_closed: RwLock::new(false) });
         let mut dentries = Vec::new();
-        for table in [LedgerTable::Dentries, LedgerTable::WideDentries] {
+        for table in TABLES {
             let load = |record| StoredDentry { store: Arc::clone(&store), table, record };
             dentries.extend(ledger.records(table).into_iter().map(load));
         }
@@ -86,9 +101,13 @@ impl StoredDentry {
         Some((FuseNodeId(self.record.get(TARGET)), self.record.get(GENERATION))).filter(|(node, _)| node.0 != 0)
     }
 
-    /// Sets a target that no directory entry has, so that a later comparison finds the dentry stale.
+    /// Has the next directory barrier invalidate the dentry, whatever the directory contains.
     pub(crate) fn mark_stale(&self) {
-        self.record.set(TARGET, u64::MAX);
+        self.record.set(TARGET, STALE);
+    }
+
+    pub(crate) fn is_stale(&self) -> bool {
+        self.record.get(TARGET) == STALE
     }
 
     /// Records another dentry with the same target.

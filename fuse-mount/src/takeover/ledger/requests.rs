@@ -39,6 +39,8 @@ pub(in super::super) mod state {
     pub(in super::super::super) const ABANDONED: u64 = 32;
     /// A peer may have applied the request's change, and the table of calls has its record.
     pub(in super::super::super) const SHIPPED: u64 = 64;
+    /// A GETATTR that may be the permission check with which an open(2) ends that has created the file.
+    pub(in super::super::super) const ENDS_CREATE: u64 = 128;
 }
 
 /// The record of one request.

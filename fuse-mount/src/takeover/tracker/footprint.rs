@@ -117,9 +117,10 @@ impl RequestSlot {
         if is_harmless && self.is_staged() && self.opcode() == Opcode::WRITE { Errno::INTR } else { Errno::IO }
     }
 
-    /// The error number for a reply. Any other than EIO would claim that a shipped change has had no effect.
+    /// The error number for a reply. Any other than EIO would claim that a shipped change has had no effect, and after
+    /// ESTALE the kernel would repeat a create that has had one.
     pub(in super::super) fn limit_error(self, errno: i32) -> i32 {
-        if errno != 0 && self.has(state::SHIPPED) { Errno::IO.0 } else { errno }
+        if errno != 0 && self.has(state::SHIPPED | state::ENDS_CREATE) { Errno::IO.0 } else { errno }
     }
 
     /// The arguments of a WRITE or READ, which have the same layout.

@@ -83,6 +83,8 @@ const LISTING: u64 = 1024;
 const KEEPER: u64 = 2048;
 /// Handle flag: a peer's failure has revoked it, and its [holder](super::holders) is refused.
 const REVOKED_MAPPING: u64 = 4096;
+/// Handle flag: its open has created the file.
+const CREATED: u64 = 8192;
 
 /// Removes the tag of an alias. The result is the node ID by which the service knows the inode.
 pub(super) const fn untagged(id: FuseNodeId) -> FuseNodeId {
@@ -145,6 +147,10 @@ pub(super) struct Opening(LedgerRecord);
 impl Opening {
     pub(super) fn confirm(self) {
         self.0.mark(FLAGS, UNCONFIRMED, false);
+    }
+
+    pub(super) fn set_created(self, is_created: bool) {
+        self.0.mark(FLAGS, CREATED, is_created);
     }
 }
 

@@ -165,6 +165,7 @@ impl Tracker {
             }
             slot.mark(state::DEFERRED, true);
             match slot.opcode() {
+                Opcode::GETATTR => slot.mark(state::ENDS_CREATE, tracker.inodes.lock().is_open_by_create(slot.node())),
                 Opcode::RELEASE => tracker.inodes.lock().unlock_released(slot.handle()),
                 Opcode::FLUSH => tracker.inodes.lock().flush(slot.handle(), slot.flush_owner()),
                 _ => {}

@@ -514,6 +514,7 @@ impl InterceptedRequest for TrackedRequest {
                 inodes.changes.locate(id, || self.path(id));
             }
             let opening = self.opening.get_or_init(|| inodes.open(id, handle, is_writable, mapper));
+            opening.set_created(created.is_some());
             if let LedgerEffect::OpensDirectory(style) = self.effect {
                 opening.set_style(style);
             }

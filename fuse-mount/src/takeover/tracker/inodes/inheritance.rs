@@ -14,8 +14,8 @@ use super::super::losses::Losses;
 use super::super::subject::{ENFORCED, ENTRY, LOST_CHANGES, LOST_LOCKS, REMOVED, hash};
 use super::sync_errors::SyncErrors;
 use super::{
-    AT_LOSS, FLAGS, GENERATION, HAS_LOSS, Handle, ID, Inodes, LOCKED, LOOKUPS, LOST_LOCK, NEW, STALE, TrackedInode,
-    UNSYNCED, WRITABLE, untagged,
+    AT_LOSS, CREATED, FLAGS, GENERATION, HAS_LOSS, Handle, ID, Inodes, LOCKED, LOOKUPS, LOST_LOCK, NEW, STALE,
+    TrackedInode, UNSYNCED, WRITABLE, untagged,
 };
 use crate::takeover::ledger::{HeaderField, Ledger, LedgerRecord, LedgerTable};
 use crate::takeover::previous_release;
@@ -90,6 +90,10 @@ impl Inodes {
                 self.lose_changes(id);
             }
         }
+        // A peer may have made the same change since, and the kernel would then keep answering from its dentry.
+        if self.losses.is_refusing() {
+            self.ledger.mark_dentries_stale(|parent, name| self.losses.has_entry(parent, name));
+        }
         for id in unflushed {
             self.lose_changes(id);
         }
@@ -159,6 +163,11 @@ impl Inodes {
             self.end_locks(id);
         }
         lost.len()
+    }
+
+    /// Whether the description that has created the file is still open.
+    pub(in super::super) fn is_open_by_create(&self, id: FuseNodeId) -> bool {
+        self.handles_of(id).any(|handle| handle.has(CREATED))
     }
 
     /// Removes the locks of a handle whose RELEASE is deferred. Its process has closed it, so it cannot lose a lock.

@@ -63,3 +63,24 @@ pub(super) async fn failed_write(Scene { sim, local, peer, .. }: Scene) -> Resul
     }
     Ok(is_reported || peer.read(&peer.open(&[b"f0"], O_RDONLY).await?, 0..4).await? == b"data")
 }
+
+pub(super) async fn lost_name(Scene { sim, local, peer, .. }: Scene) -> Result<bool, Errno> {
+    let (old, new): (&[&[u8]], &[&[u8]]) = (&[b"d0", b"c"], &[b"d0", b"a"]);
+    local.kernel.start_program();
+    local.walk(old).await?;
+    local.rename(old, new).await?;
+    local.kernel.daemon().kill();
+    peer.rename(old, new).await?;
+    sim.sleep(5 * SECOND).await;
+    Ok(local.walk(new).await.err() == Some(Errno::IO))
+}
+
+pub(super) async fn create_across_daemons(Scene { sim, local, peer, .. }: Scene) -> Result<bool, Errno> {
+    let name: &[&[u8]] = &[b"d0", b"a"];
+    let created = local.create(name, O_RDWR).await?;
+    local.sync(&created, false).await?;
+    local.kernel.daemon().kill();
+    // This is the same GETATTR as in the permission check that ends an open(2).
+    let (checked, removed) = tokio::join!(after(&sim, 10, local.stat(&created.inode)), peer.unlink(name));
+    removed.map(|()| checked.err() == Some(Errno::IO))
+}

@@ -11,6 +11,7 @@ mod watches;
 
 use std::sync::Arc;
 
+use cluster::times::Lease;
 use fs_core::fs::Fs;
 use fs_core::types::addr::InodeNo;
 use fs_core::types::attr::{Caller, SetAttr};
@@ -173,6 +174,12 @@ pub enum Script {
     DirectReadBesideWrite,
     /// A store keeps a peer's append that a local write beyond the former size overlaps.
     GapBesideWrite,
+    /// A program gets no cached result for a name that it has lost, although a peer has made the same change.
+    LostName,
+    /// No ESTALE makes the kernel repeat a create whose file a peer has removed while no daemon ran.
+    CreateAcrossDaemons,
+    /// As `Blackout`, if peers evict a node as soon as its lease has ended.
+    BlackoutWithoutMargin,
 }
 
 impl Script {
@@ -250,6 +257,9 @@ impl Script {
         Self::TruncationBesideStore,
         Self::DirectReadBesideWrite,
         Self::GapBesideWrite,
+        Self::LostName,
+        Self::CreateAcrossDaemons,
+        Self::BlackoutWithoutMargin,
     ];
 }
 
@@ -370,7 +380,9 @@ async fn play(script: Script, sim: &Arc<Simulation>, setup: &Setup) -> Result<bo
         Script::Fsync => failures::fsync(scene).await,
         Script::Kill => failures::kill(scene).await,
         Script::Rollback => failures::rollback(scene).await,
-        Script::Blackout => failures::blackout(scene).await,
+        Script::Blackout | Script::BlackoutWithoutMargin => failures::blackout(scene).await,
+        Script::LostName => failures::lost_name(scene).await,
+        Script::CreateAcrossDaemons => failures::create_across_daemons(scene).await,
         Script::FailedWrite => failures::failed_write(scene).await,
     }
 }
@@ -385,8 +397,12 @@ pub fn check_script(script: Script, generation: Generation, mutants: &str) -> Re
 
 fn check_on(script: Script, generation: Generation, backports: Backports, mutants: &str) -> Result<(), String> {
     let (plan, setup, rng) = draw(1);
-    let fencing = if script == Script::Blackout { Fencing::Reservation } else { Fencing::SameHost };
-    let plan = Plan { scenario: Scenario::Kills, fencing, machines: 2, disk_latency_max: 100, ..plan };
+    let (fencing, dead_after_ms) = match script {
+        Script::Blackout => (Fencing::Reservation, plan.dead_after_ms),
+        Script::BlackoutWithoutMargin => (Fencing::Reservation, Lease::MIN.as_ms()),
+        _ => (Fencing::SameHost, plan.dead_after_ms),
+    };
+    let plan = Plan { scenario: Scenario::Kills, fencing, dead_after_ms, machines: 2, disk_latency_max: 100, ..plan };
     let setup = Setup { generations: vec![generation; 2], focus: Focus::Mixed, late_percent: 0, backports, ..setup };
     let sim = Simulation::on(layout::volume(false, false), plan, rng);
     mutant::enable(mutants);
