@@ -24,6 +24,8 @@ VARYING = [
     (r"\bN [µm]s\b", "DURATION"),
     # In `lunfs top`, a node that ships all its calls may make no disk request, and then has no mean latency.
     (r"(?<=disk )-(?=;)|(?<= )-(?= +N%)", "DURATION"),
+    # In `lunfs top`, a node on a busy host also counts the probes with which it checks a file's size in its kernel.
+    (r"(?m)^(write N)  getattr N$", r"\1"),
     # In `lunfs top`, a contended lock can be on its way, and one or both nodes can be waiting for it.
     (r"(?m)^(/\S+)  .*nodeN N%.*$", r"\1 HOLDER WAITERS N"),
     # For the same reason, any row of `lunfs fence show` can be the local one.
