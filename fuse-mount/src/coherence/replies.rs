@@ -204,7 +204,7 @@ impl Coherence {
             return Ok(LookupResult::Entry(self.entry(requester, attr, ticket, FOREVER)));
         };
         let decision = cache.decide_lookup(requester, name, &attr, began).await;
-        if decision != LookupDecision::Show {
+        if matches!(decision, LookupDecision::Repeat | LookupDecision::Hide) {
             self.fs.forget(attr.ino, 1);
             self.invalidate_attributes(name.0);
             return if decision == LookupDecision::Hide {
@@ -221,7 +221,8 @@ impl Coherence {
         let mut entry = self.entry(requester, attr, ticket, FOREVER);
         cache.update_location(name, &entry).await;
         self.set_dentry_timeout(requester, name, &mut entry, ticket, false);
-        if entry.valid.is_zero() {
+        if entry.valid.is_zero() || decision == LookupDecision::ShowOnce {
+            entry.valid = Duration::ZERO;
             cache.table.lock().note_zero_timeout(name);
         }
         Ok(LookupResult::Entry(entry))

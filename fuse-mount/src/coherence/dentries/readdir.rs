@@ -6,8 +6,8 @@ use super::directory::{CheckState, ReaddirCache, ReaddirCacheUse};
 use super::records::QUIET_MIN;
 use crate::coherence::Coherence;
 use crate::coherence::cache::{CacheMode, KernelCache};
+use crate::coherence::file::ranges::ALL;
 use crate::coherence::handles::READDIR_CACHE;
-use crate::coherence::pages::ALL;
 use crate::coherence::table::CacheTable;
 use crate::coherence::timeouts::CacheTime;
 

@@ -32,6 +32,9 @@ const FIRST_REQUESTS: u64 = 1024;
 pub(in super::super) enum LookupDecision {
     /// Return the inode.
     Show,
+    /// The same without a timeout, because the call is a repetition. Its RENAME then need not fail for an outdated
+    /// dentry, which the kernel would pass to the program.
+    ShowOnce,
     /// Fail with ESTALE, so that the kernel repeats the system call.
     Repeat,
     /// Report the entry as missing.
@@ -60,7 +63,7 @@ impl CacheTable {
     }
 
     /// Decides the reply to a lookup, and records the lookup. `is_moved`: the thread may hold the file under its old
-    /// name. Unless the result is `Show`, the directory's attributes must be invalidated.
+    /// name. Unless the result shows the inode, the directory's attributes must be invalidated.
     fn decide_lookup(
         &mut self,
         (thread, is_rename): (u32, Option<bool>),
@@ -76,11 +79,12 @@ impl CacheTable {
             _ if is_moved => (LookupDecision::Repeat, FuseNodeId(0), 2),
             // A directory or symlink may be only a component of a path, so the lookup of the old name may still come.
             _ if left == 2 && matches!(kind, FileKind::Directory | FileKind::Symlink) => {
-                (LookupDecision::Show, node, left)
+                (LookupDecision::ShowOnce, node, left)
             }
-            _ => (LookupDecision::Show, node, left.saturating_sub(1)),
+            _ if left > 0 => (LookupDecision::ShowOnce, node, left - 1),
+            _ => (LookupDecision::Show, node, 0),
         };
-        if decision != LookupDecision::Show {
+        if matches!(decision, LookupDecision::Repeat | LookupDecision::Hide) {
             self.dentries.lookups.failed.retain(|_, (_, at)| now < *at + CONTENDED);
             self.dentries.lookups.failed.insert(thread, (name.0, now));
         }

@@ -180,6 +180,8 @@ pub enum Script {
     CreateAcrossDaemons,
     /// As `Blackout`, if peers evict a node as soon as its lease has ended.
     BlackoutWithoutMargin,
+    /// A rename succeeds although a peer replaces its file before each attempt.
+    RenameOfReplacedFile,
 }
 
 impl Script {
@@ -260,6 +262,7 @@ impl Script {
         Self::LostName,
         Self::CreateAcrossDaemons,
         Self::BlackoutWithoutMargin,
+        Self::RenameOfReplacedFile,
     ];
 }
 
@@ -326,6 +329,7 @@ async fn play(script: Script, sim: &Arc<Simulation>, setup: &Setup) -> Result<bo
         Script::OpenName => names::open_name(scene).await,
         Script::LateRenewal => names::late_renewal(scene).await,
         Script::LinkedToken => names::linked_token(scene).await,
+        Script::RenameOfReplacedFile => names::rename_replaced_file(scene).await,
         Script::Stall => names::stall(scene).await,
         Script::Chown => attributes::chown(scene).await,
         Script::Touch => attributes::touch(scene).await,

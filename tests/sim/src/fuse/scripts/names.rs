@@ -184,3 +184,27 @@ async fn take_token(sim: &Simulation, thread: &Thread, count: u64) -> Result<boo
     }
     Ok(true)
 }
+
+pub(super) async fn rename_replaced_file(Scene { sim, local, peer, .. }: Scene) -> Result<bool, Errno> {
+    let (old, other): (&[&[u8]], &[&[u8]]) = (&[b"d0", b"c"], &[b"d0", b"b"]);
+    // The directory is no longer contended at the second attempt, so its dentries can have a timeout again.
+    let renamer = local.delayed(6 * SECOND, 0);
+    let directory = local.walk(&[b"d0"]).await?;
+    let replace = async {
+        loop {
+            // With the directory locked, RENAME follows two lookups and a permission check.
+            if directory.lock.try_write().is_err() {
+                sim.sleep(21 * SECOND).await;
+                peer.create(other, O_WRONLY).await?;
+                peer.rename(other, old).await?;
+                drop(directory.lock.write().await);
+            }
+            sim.sleep(100 * MS).await;
+        }
+    };
+    tokio::select! {
+        biased;
+        renamed = renamer.rename(old, &[b"d0", b"a"]) => Ok(renamed.is_ok()),
+        failed = replace => failed,
+    }
+}
