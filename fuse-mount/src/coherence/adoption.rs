@@ -13,8 +13,8 @@ use fs_core::types::attr::FileKind;
 use fuse::{Errno, FuseNodeId, Requester};
 
 use super::cache::KernelCache;
+use super::file::ranges::ALL;
 use super::handles::{KIND_BITS, MAPPER, READDIR_CACHE, READER, WRITER, kind_of};
-use super::pages::ALL;
 use super::{CachePolicy, Coherence};
 use crate::takeover::{HeaderField, InheritedInode, Inventory, Ledger, StoredDentry, Tracker};
 

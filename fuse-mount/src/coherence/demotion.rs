@@ -7,10 +7,12 @@ use fuse::{FuseNodeId, TICK_MAX};
 
 use super::attributes::AttributeTimeout;
 use super::cache::{KernelCache, POLL};
+use super::driver::Running;
+use super::file::ranges::ALL;
+use super::file::{File, KernelSize, Task};
 use super::glock_history::CONTENDED;
 use super::kernel::Kernel;
-use super::pages::{ALL, PageInvalidation};
-use super::size::{KernelSize, WaitingDemotion};
+use super::pages::PageInvalidation;
 use super::table::{CacheTable, CachedInode};
 use super::timeouts::CacheTime;
 
@@ -55,7 +57,7 @@ impl CacheTable {
         let inode = node.0;
         invariant!(glock.demotions > 0, "inode {inode} can get timeouts during its demotion");
         invariant!(timeout.is_cleared(), "inode {inode} is demoted with cached attributes");
-        invariant!(file.as_ref().is_none_or(|file| !file.has_pages()), "inode {inode} is demoted with cached pages");
+        invariant!(!file.has_pages(), "inode {inode} is demoted with cached pages");
         invariant!(
             dentries.are_absent_or_unchecked(),
             "directory {inode} is demoted with dentries that no barrier will check"
@@ -80,7 +82,7 @@ impl KernelCache {
             self.table.lock().begin_demotion(node, self.now());
         }
         let mut pages = self.begin_invalidation(node, ALL, keeps_shared);
-        (pages.passes_inode_lock, pages.spares_last_page) = (true, self.table.lock().has_readers(node));
+        (pages.passes_inode_lock, pages.spares_last_page) = (true, self.file(node, File::has_readers));
         Demotion { cache: self, node, keeps_shared, pages, waiting: OnceLock::new() }
     }
 
@@ -113,15 +115,16 @@ pub(crate) struct Demotion<'a> {
     node: FuseNodeId,
     keeps_shared: bool,
     pages: PageInvalidation,
-    waiting: OnceLock<WaitingDemotion<'a>>,
+    /// Set once it has had to wait for a call. Further calls that would keep the glock yield to it.
+    waiting: OnceLock<Running>,
 }
 
 impl Demotion<'_> {
     /// Invalidates attributes and pages while local operations still run, since the kernel may wait for one.
     pub(crate) async fn invalidate(&self) {
         let (cache, node) = (self.cache, self.node);
-        if cache.table.lock().has_unfinished_call(node) {
-            self.waiting.get_or_init(|| WaitingDemotion::new(cache, node));
+        if cache.file(node, File::has_unfinished_call) {
+            self.waiting.get_or_init(|| cache.begin(node, Task::Demotion));
             cache.await_call_end(node, KernelSize::keeps_glock).await;
         }
         let watch = async {
@@ -140,7 +143,7 @@ impl Demotion<'_> {
     fn needs_watch(&self) -> bool {
         let table = self.cache.table.lock();
         !self.keeps_shared
-            && table.is_open(self.node)
+            && table.file(self.node).is_open()
             && !table.watches.is_announced(self.node)
             && !mutant!(DemoteWithoutWatch)
     }
@@ -148,7 +151,7 @@ impl Demotion<'_> {
     /// Called while no operation holds the glock. Returns false if a program has cached pages again, or has
     /// opened or changed the file, so that `invalidate` must be repeated.
     pub(crate) fn complete(&self) -> bool {
-        let has_call = self.cache.table.lock().has_unfinished_call(self.node);
+        let has_call = self.cache.file(self.node, File::has_unfinished_call);
         if has_call || self.needs_watch() || !self.pages.is_complete() && !mutant!(KeepPages) {
             return false;
         }

@@ -39,9 +39,12 @@ impl KernelCache {
 
     async fn prune_until_forgotten(self: Arc<Self>, node: FuseNodeId, began: Ticket) {
         for attempt in 0..ATTEMPTS_MAX {
-            let is_due = self.table.lock().inodes.get(&node).is_some_and(|inode| {
-                inode.eviction == Some(began) && inode.file.as_ref().is_none_or(|file| !file.is_open())
-            });
+            let is_due = self
+                .table
+                .lock()
+                .inodes
+                .get(&node)
+                .is_some_and(|inode| inode.eviction == Some(began) && inode.file.opens() == 0);
             let Some(kernel) = self.kernel().filter(|_| is_due) else { return };
             kernel.prune(vec![node]);
             self.clock.sleep(PAUSE_FIRST * 2_u32.pow(attempt)).await;

@@ -7,10 +7,11 @@
 //!    dentry or reads a page, so they bound all caches except mappings, which the daemon or its guardian invalidates.
 //! 3. A glock demotion never waits for a kernel lock that a request may hold while it waits for a peer.
 //!
-//! Each kind of cache has a folder, which defines its state and keeps the fields private: `dentries`, `attributes`,
-//! `size` and `pages`. The `table` composes those states, for the mount and for each inode, and `cache` holds it under
-//! one mutex. A folder adds its transitions to `CacheTable`, its waits and calls into the kernel to [`KernelCache`],
-//! and the entry points for handlers to [`Coherence`]. The other files span the caches:
+//! `dentries`, `attributes` and `file` each define the state of their caches, and keep its fields private. `file` is the
+//! state machine of a file's size and pages, which `size` and `pages` drive through `driver`. The `table` composes those
+//! states, for the mount and for each inode, and `cache` holds it under one mutex. A folder adds its waits and calls
+//! into the kernel to [`KernelCache`], and the entry points for handlers to [`Coherence`]. The other files span the
+//! caches:
 //!
 //! | Concern | Module |
 //! | --- | --- |
@@ -33,7 +34,9 @@ mod cache;
 mod credentials;
 mod demotion;
 mod dentries;
+mod driver;
 mod eviction;
+mod file;
 mod glock_history;
 mod handles;
 pub mod kernel;
@@ -54,15 +57,15 @@ use std::sync::{Arc, OnceLock};
 
 use attributes::FailedWrites;
 pub use cache::{CacheMode, KernelCache};
+pub(crate) use file::CallKind;
+pub(crate) use file::ranges::ALL;
 use fs_core::fs::Fs;
 use fuse::FuseNodeId;
 use kernel::Kernel;
 pub use linux::{InodeAddress, execute_probe, open_inode};
 pub(crate) use linux::{Linux, Uptime};
-pub(crate) use pages::ALL;
 use parking_lot::Mutex;
 use policy::PagePolicy;
-pub(crate) use size::CallKind;
 pub use timeouts::TIMEOUT_MAX;
 use unshared::Unshared;
 

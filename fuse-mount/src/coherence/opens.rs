@@ -9,6 +9,7 @@ use fuse::requester::{AccessMode, Intent};
 use fuse::{Errno, FuseNodeId, Opened, Requester};
 
 use super::cache::CacheMode;
+use super::file::File;
 use super::handles::{KIND_BITS, MAPPER, READDIR_CACHE, READER, WRITER, kind_of};
 use super::policy::{Circumstances, MmapSupport};
 use super::{CachePolicy, Coherence};
@@ -175,7 +176,7 @@ impl Coherence {
         let circumstances = Circumstances {
             records_each_access: self.fs.records_each_access(false),
             is_frozen: self.fs.is_frozen(),
-            has_writers: cache.has_writers(node),
+            has_writers: cache.file(node, File::has_writers),
             is_contended,
             is_requested,
             is_temporary,

@@ -1,12 +1,15 @@
 //! Keeps one record for each inode of which the kernel may have cached something. A state machine without I/O.
 
+use std::sync::LazyLock;
+
 use fs_core::types::fast::{HashMap, make_room, shrink};
 use fuse::FuseNodeId;
 
 use super::attributes::{AttributeState, AttributeTimeout, CachedAttributes};
 use super::dentries::{DentryState, InodeDentries};
+use super::file::File;
 use super::glock_history::{GlockHistory, Ticket};
-use super::pages::{CachedFile, PageState};
+use super::pages::PageState;
 use super::size::Watches;
 use super::timeouts::CacheTime;
 
@@ -20,18 +23,10 @@ pub(super) struct CachedInode {
     /// The attributes that the kernel holds.
     pub(super) attributes: Option<CachedAttributes>,
     pub(super) dentries: InodeDentries,
-    /// Open file descriptions and pages.
-    pub(super) file: Option<Box<CachedFile>>,
+    /// Change it only through [`CacheTable::with_file`].
+    pub(super) file: File,
     /// When the daemon last began to evict the inode, which is unlinked.
     pub(super) eviction: Option<Ticket>,
-    /// The kernel opens this file without sending OPEN.
-    pub(super) omits_opens: bool,
-}
-
-impl CachedInode {
-    pub(super) fn is_open(&self) -> bool {
-        self.omits_opens && self.lookups > 0 || self.file.as_ref().is_some_and(|file| file.is_open())
-    }
 }
 
 #[derive(Debug, Default)]
@@ -66,17 +61,36 @@ impl CacheTable {
         })
     }
 
-    /// Drops the parts of a record that are no longer in use, and with the last one the record.
+    pub(super) fn file(&self, node: FuseNodeId) -> &File {
+        static UNTRACKED: LazyLock<File> = LazyLock::new(File::default);
+        self.inodes.get(&node).map_or_else(|| &*UNTRACKED, |inode| &inode.file)
+    }
+
+    /// Passes an event to the state machine of a file.
+    pub(super) fn with_file<T>(&mut self, node: FuseNodeId, event: impl FnOnce(&mut File) -> T) -> T {
+        let inode = self.track(node);
+        let before = inode.file.size.sample();
+        let result = event(&mut inode.file);
+        inode.file.end_step(node.0);
+        if let Some(cached) = inode.attributes.as_mut().filter(|_| inode.file.size.sample() != before) {
+            cached.drop_kept_replies();
+        }
+        if inode.lookups == 0 {
+            self.drop_unused(node);
+        }
+        result
+    }
+
+    /// Drops the attributes of an inode that the kernel no longer has, and its record once that is unused.
     pub(super) fn drop_unused(&mut self, node: FuseNodeId) {
-        let Some(inode) = self.inodes.get_mut(&node) else { return };
-        inode.file.take_if(|file| file.is_idle());
-        if inode.lookups == 0 && !inode.is_open() {
-            inode.attributes = None;
-            if inode.glock.demotions == 0 && inode.file.is_none() {
-                self.untracked_demotion = self.untracked_demotion.max(inode.glock.last_demotion);
-                self.inodes.remove(&node);
-                shrink(&mut self.inodes);
-            }
+        let Some(inode) = self.inodes.get_mut(&node).filter(|inode| inode.lookups == 0 && !inode.file.is_open()) else {
+            return;
+        };
+        inode.attributes = None;
+        if inode.glock.demotions == 0 && inode.file.is_unused() {
+            self.untracked_demotion = self.untracked_demotion.max(inode.glock.last_demotion);
+            self.inodes.remove(&node);
+            shrink(&mut self.inodes);
         }
     }
 
@@ -88,12 +102,9 @@ impl CacheTable {
             inode.timeout.clear();
             inode.eviction = None;
             inode.dentries.forget();
-            if let Some(file) = &mut inode.file {
-                file.evict();
-            }
             self.attributes.forget(node);
             self.dentries.forget(node);
-            self.drop_unused(node);
+            self.with_file(node, File::evict);
         }
     }
 
@@ -122,7 +133,12 @@ impl CacheTable {
         self.inodes.get(&node).is_some_and(|inode| inode.glock.is_contended(now) || now < inode.glock.requested_until)
     }
 
-    /// The inodes that satisfy `condition`, sorted so that simulations are deterministic.
+    /// The inodes whose file satisfies `condition`, sorted so that simulations are deterministic.
+    pub(super) fn select_files(&self, condition: impl Fn(&File) -> bool) -> Vec<FuseNodeId> {
+        self.select(|inode| condition(&inode.file))
+    }
+
+    /// The same for a condition of the whole record.
     pub(super) fn select(&self, condition: impl Fn(&CachedInode) -> bool) -> Vec<FuseNodeId> {
         let selected = self.inodes.iter().filter(|(_, inode)| condition(inode));
         let mut nodes: Vec<_> = selected.map(|(node, _)| *node).collect();

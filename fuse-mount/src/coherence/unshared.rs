@@ -11,9 +11,9 @@ use fuse::{FuseNodeId, Opened, Requester};
 use parking_lot::Mutex;
 
 use super::cache::CacheMode;
+use super::file::ranges::ALL;
 use super::handles::MAPPER;
 use super::kernel::Kernel;
-use super::pages::ALL;
 use super::timeouts::{FOREVER, SHORT};
 use crate::takeover::Inventory;
 

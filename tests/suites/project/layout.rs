@@ -132,9 +132,7 @@ fn import_cycles_are_small_and_stay_within_one_subject() {
     }
     for cycle in cycles(&files_of_coherence()) {
         let modules: BTreeSet<_> = cycle.iter().filter_map(|file| file.split("::").nth(1)).collect();
-        // The table holds parked READs, and each of those holds the cache.
-        let is_parked_read = modules == BTreeSet::from(["cache", "pages", "table"]) && cycle.len() <= 4;
-        assert!(modules.len() == 1 || is_parked_read, "these files of coherence import each other: {cycle:#?}");
+        assert!(modules.len() == 1, "these files of coherence import each other: {cycle:#?}");
     }
 }
 

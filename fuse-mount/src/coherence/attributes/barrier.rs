@@ -65,7 +65,7 @@ impl KernelCache {
             return Ok(());
         }
         tracing::debug!(inode = node.0, reason = "size, mode or owner may be stale", "attribute barrier waits");
-        if self.size_matches(node, |size| size.replacement().is_some()) {
+        if self.file(node, |file| file.size.replacement().is_some()) {
             // This waits for the inode lock, which the requester may hold, so it runs in the background.
             let cache = Arc::clone(self);
             self.clock.spawn(async move { cache.await_call_end(node, |size| size.replacement().is_some()).await });
@@ -97,9 +97,9 @@ impl KernelCache {
         let mut failures = 0;
         let mut warn_at = self.now() + WARN_AFTER;
         loop {
-            let versions = self.with_attributes(node, |cached| (cached.size.sample(), cached.access_changes));
-            let Some((sample, access)) = versions.filter(|_| self.may_be_stale(node)) else { return Ok(()) };
-            let is_open = self.is_open(node);
+            let (sample, is_open) = self.file(node, |file| (file.size.sample(), file.is_open()));
+            let access = self.with_attributes(node, |cached| cached.access_changes);
+            let Some(access) = access.filter(|_| self.may_be_stale(node)) else { return Ok(()) };
             barrier.progress.lock().started += 1;
             let Some((found, reported)) = self.probe(requester, node, Action::Refresh).await? else {
                 self.with_attributes(node, |cached| cached.access_confirmed = cached.access_changes);
@@ -107,7 +107,8 @@ impl KernelCache {
             };
             {
                 let mut progress = barrier.progress.lock();
-                let has_size = self.with_size(node, |size, _| size.confirm(sample, found.size)) != Some(false);
+                let (has_size, is_replacing) =
+                    self.with_file(node, |file| (file.size.confirm(sample, found.size), file.size.is_replacing()));
                 // A probe through an idmapped mount sees a different owner, so an equal ctime is accepted instead.
                 let has_access = reported.is_some_and(|reported| {
                     reported.permissions == found.permissions
@@ -118,7 +119,7 @@ impl KernelCache {
                         if has_size {
                             progress.succeeded = progress.started;
                         }
-                        if !cached.size.is_replacing() || cached.access_replied == access {
+                        if !is_replacing || cached.access_replied == access {
                             cached.access_confirmed = cached.access_confirmed.max(access);
                         }
                     });

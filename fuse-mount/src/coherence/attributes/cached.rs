@@ -1,4 +1,4 @@
-//! Tracks the size, mode and owner that the kernel has cached for one inode.
+//! Tracks the mode and owner that the kernel has cached for one inode.
 //!
 //! A *report* is a reply whose attributes the kernel may discard, and an *update* is a request whose reply it always
 //! applies. A *probe* reads the kernel's values through the daemon's own mount.
@@ -12,14 +12,11 @@ use fuse::{Entry, FuseNodeId};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use crate::coherence::size::KernelSize;
-
 /// The daemon's record of the attributes that the kernel has cached for an inode.
 #[derive(Debug)]
 pub(crate) struct CachedAttributes {
     pub(super) ino: u64,
     pub(super) generation: u64,
-    pub size: KernelSize,
     /// The owner that was last reported, and whether the kernel is known to hold it.
     pub(super) owner: Ownership,
     pub(super) is_owner_exact: bool,
@@ -59,20 +56,10 @@ impl CachedAttributes {
     }
 
     /// The attributes of a regular file, as far as the kernel acts on them.
-    pub(crate) fn to_attr(&self, ino: InodeNo) -> Option<Attr> {
+    pub(crate) fn to_attr(&self, ino: InodeNo, size_bytes: u64) -> Option<Attr> {
         let blank = Entry::placeholder(FuseNodeId(ino.get()), self.generation, FileKind::Regular)?.attr;
         let Self { owner: Ownership { uid, gid }, permissions, links: nlink, block_size_bytes, mtime, .. } = *self;
-        Some(Attr {
-            size_bytes: self.size.high(),
-            uid,
-            gid,
-            permissions,
-            nlink,
-            block_size_bytes,
-            mtime,
-            ctime: mtime,
-            ..blank
-        })
+        Some(Attr { size_bytes, uid, gid, permissions, nlink, block_size_bytes, mtime, ctime: mtime, ..blank })
     }
 
     pub(super) fn note_access(&mut self, attr: &Attr) {

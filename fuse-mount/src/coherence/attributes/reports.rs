@@ -8,14 +8,14 @@ use fuse::{Errno, FuseNodeId, Requester};
 
 use super::cached::{CachedAttributes, owner_of};
 use crate::coherence::cache::KernelCache;
-use crate::coherence::size::KernelSize;
+use crate::coherence::file::File;
 use crate::coherence::table::CachedInode;
 
 impl CachedInode {
-    /// Whether the kernel may act on outdated attributes. Only open files use `i_size`, and OPEN has a barrier.
+    /// Whether the kernel may act on outdated attributes.
     fn may_be_stale(&self) -> bool {
         self.attributes.as_ref().is_some_and(|cached| {
-            self.is_open() && cached.size.has_excess() && !mutant!(SkipSizeBarrier)
+            self.file.uses_excess() && !mutant!(SkipSizeBarrier)
                 || cached.access_confirmed < cached.access_changes && !mutant!(SkipAccessBarrier)
         })
     }
@@ -25,8 +25,8 @@ impl KernelCache {
     /// Records an inode that the kernel has from an earlier daemon, with an unknown size, mode and owner.
     pub(in super::super) fn inherit(&self, requester: &Requester, node: FuseNodeId, attr: &Attr) {
         self.report(requester, node, attr, 1);
+        self.with_file(node, |file| file.size.forget());
         self.with_attributes(node, |cached| {
-            cached.size.forget();
             cached.is_owner_exact = false;
             cached.access_changes += 1;
         });
@@ -49,13 +49,11 @@ impl KernelCache {
         table.confirm_replacement(requester.thread);
         let omits_opens = table.omits_opens && attr.kind == FileKind::Regular;
         let inode = table.track(node);
-        inode.omits_opens = omits_opens;
         inode.lookups += lookups;
-        let is_open = inode.is_open();
+        let (is_new, is_known) = (inode.attributes.is_none(), inode.lookups > 0);
         let cached = inode.attributes.get_or_insert_with(|| CachedAttributes {
             ino: attr.ino.get(),
             generation: 0,
-            size: KernelSize::new(attr.size_bytes),
             owner,
             is_owner_exact: true,
             permissions: attr.permissions,
@@ -79,14 +77,20 @@ impl KernelCache {
         cached.generation = if node == FuseNodeId::ROOT { 0 } else { attr.generation };
         cached.is_owner_exact &= cached.owner == owner;
         cached.note_access(attr);
-        cached.size.note_new_call(requester.thread);
         if let Some(probe) = probe.filter(|probe| probe.node == node) {
             probe.note_reported(attr);
         }
-        // The size in a directory entry may be outdated, so it counts only until the next OPEN has read it again.
-        if lookups > 0 && !is_open && attr.kind == FileKind::Regular {
-            table.with_size(node, |size, floor| size.observe(size.sample(), attr.size_bytes, floor));
-        }
+        table.with_file(node, |file| {
+            if is_new {
+                file.size.instantiate(attr.size_bytes);
+            }
+            file.set_always_open(omits_opens && is_known);
+            file.size.note_new_call(requester.thread);
+            // The size in a directory entry may be outdated, so it counts only until the next OPEN has read it again.
+            if lookups > 0 && !file.is_open() && attr.kind == FileKind::Regular {
+                file.observe(file.size.sample(), attr.size_bytes);
+            }
+        });
     }
 
     /// Records the attributes that `read` returns as a report, and raises the size of an open file. The probe of the
@@ -102,21 +106,19 @@ impl KernelCache {
     ) -> Result<Attr, Errno> {
         let is_probe = self.serves_probe(requester);
         let (mut attr, replies) = loop {
-            let before = self.with_attributes(node, |cached| {
-                (cached.replies, cached.size.sample(), cached.latest.take_if(|_| is_probe))
-            });
-            let (replies, sample, latest) = before.unwrap_or_default();
+            let sample = self.file(node, |file| file.size.sample());
+            let before = self.with_attributes(node, |cached| (cached.replies, cached.latest.take_if(|_| is_probe)));
+            let (replies, latest) = before.unwrap_or_default();
             let attr = match latest {
                 Some(attr) => *attr,
                 None => read().await?,
             };
-            let observe = |size: &mut KernelSize, floor| size.observe(sample, attr.size_bytes, floor);
-            if attr.kind != FileKind::Regular || self.with_size(node, observe) != Some(false) {
+            if attr.kind != FileKind::Regular || self.with_file(node, |file| file.observe(sample, attr.size_bytes)) {
                 break (attr, replies);
             }
         };
         if is_probe {
-            attr.size_bytes = attr.size_bytes.min(self.table.lock().watches.floor(node).unwrap_or(u64::MAX));
+            attr.size_bytes = attr.size_bytes.min(self.file(node, File::floor));
         }
         self.report(requester, node, &attr, 0);
         let may_be_stale = self.may_be_stale(node);

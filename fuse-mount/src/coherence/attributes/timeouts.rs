@@ -60,7 +60,7 @@ impl CacheTable {
         if !self.dentries.allows_long_timeouts() {
             return None;
         }
-        let timeout = &mut self.inodes.get_mut(&node).filter(|inode| !inode.is_open())?.timeout;
+        let timeout = &mut self.inodes.get_mut(&node).filter(|inode| !inode.file.is_open())?.timeout;
         let was_opened = std::mem::take(&mut timeout.was_opened);
         timeout.opens = if was_opened { timeout.opens.saturating_add(1) } else { 0 };
         // Without an expiry, a demotion or an update has invalidated the attributes since.

@@ -8,8 +8,8 @@ use fuse::{Attributes, Entry, Errno, FuseNodeId, Process, Requester};
 
 use crate::coherence::Coherence;
 use crate::coherence::cache::KernelCache;
+use crate::coherence::file::{CallKind, Sample, SizeEffect, Task};
 use crate::coherence::glock_history::Ticket;
-use crate::coherence::size::{CallKind, KernelSize, Sample, SizeEffect};
 use crate::coherence::table::CacheTable;
 use crate::coherence::timeouts::SHORT;
 
@@ -25,8 +25,8 @@ impl CacheTable {
             cached.access_confirmed = cached.access_confirmed.max(change);
         }
         // While the update counts as pending, no probe can confirm a later change of the mode, such as that by an ACL.
-        if cached.size.is_replacing() {
-            cached.size.note_new_call(thread);
+        if self.file(node).size.is_replacing() {
+            self.with_file(node, |file| file.size.note_new_call(thread));
         }
     }
 }
@@ -66,12 +66,8 @@ impl UpdateGuard<'_> {
             threads.insert(requester.thread, (node, change));
         }
         // No call acts on the size of another kind of inode.
-        let size = if attr.kind == FileKind::Regular {
-            Some(attr.size_bytes)
-        } else {
-            cache.with_size(node, |it, _| it.high())
-        };
-        self.effect = size.map(SizeEffect::Exactly);
+        let size = if attr.kind == FileKind::Regular { attr.size_bytes } else { cache.file(node, |it| it.size.high()) };
+        self.effect = Some(SizeEffect::Exactly(size));
         attr
     }
 }
@@ -86,16 +82,15 @@ impl Drop for UpdateGuard<'_> {
             cached.count_reply();
             cached.discards = 0;
         }
-        let end = |size: &mut KernelSize, _| {
+        let is_awaited = table.with_file(self.node, |file| {
             match self.kind {
-                Some(_) => size.reply(self.effect),
-                None => size.direct_writes = size.direct_writes.saturating_sub(1),
+                Some(_) => file.size.reply(self.effect),
+                None => file.end(Task::DirectWrite),
             }
-            size.has_waiting_demotion() || size.has_excess()
-        };
-        let is_awaited = table.with_size(self.node, end);
+            file.runs(Task::Demotion) || file.size.has_excess()
+        });
         drop(table);
-        if is_awaited == Some(true) {
+        if is_awaited {
             self.cache.changed.notify_waiters();
         }
     }
@@ -111,17 +106,16 @@ impl KernelCache {
         end: u64,
     ) -> UpdateGuard<'_> {
         let mut table = self.table.lock();
-        let may_be_awaited = kind == Some(CallKind::Truncate)
-            || table.size(node).is_some_and(|size| size.keeps_glock() || size.replacement().is_some());
+        let size = &table.file(node).size;
+        let may_be_awaited = kind == Some(CallKind::Truncate) || size.keeps_glock() || size.replacement().is_some();
         table.confirm_replacement(requester.thread);
-        let begin = |size: &mut KernelSize, _| {
+        let (is_visible, before) = table.with_file(node, |file| {
             match kind {
-                Some(kind) => size.begin(requester.thread, kind),
-                None => size.direct_writes += 1,
+                Some(kind) => file.size.begin(requester.thread, kind),
+                None => file.begin(Task::DirectWrite),
             }
-            (end > size.high(), size.sample())
-        };
-        let (is_visible, before) = table.with_size(node, begin).unwrap_or_default();
+            (end > file.size.high(), file.size.sample())
+        });
         let is_cached = is_visible && table.begin_update(node) && !mutant!(KeepAttributesInUpdate);
         drop(table);
         if may_be_awaited {
@@ -134,14 +128,6 @@ impl KernelCache {
             timeout.clear();
         }
         UpdateGuard { cache: self, node, kind, before, effect: None, is_visible }
-    }
-
-    pub(in super::super) fn is_replacing(&self, node: FuseNodeId) -> bool {
-        self.size_matches(node, KernelSize::is_replacing)
-    }
-
-    pub(in super::super) fn is_truncating(&self, node: FuseNodeId) -> bool {
-        self.size_matches(node, KernelSize::is_truncating)
     }
 }
 

@@ -16,6 +16,7 @@ use futures_util::future::OptionFuture;
 
 use super::state::{DirectReads, THREADS_MAX};
 use crate::coherence::cache::KernelCache;
+use crate::coherence::file::File;
 use crate::coherence::glock_history::Ticket;
 use crate::coherence::kernel::{Destination, ReadBuffer};
 
@@ -69,7 +70,7 @@ impl KernelCache {
     /// Begins a disturbance. `None` if no mapping can dirty the cached pages of `node`.
     pub(super) fn disturb(&self, node: FuseNodeId) -> Option<Disturbance<'_>> {
         let mut table = self.table.lock();
-        table.file(node).filter(|file| file.is_writable && file.mappers > 0)?;
+        table.file(node).may_be_dirty().then_some(())?;
         let reads = &mut table.pages.direct_reads;
         reads.disturbed_files.insert(node);
         reads.undisturbed.clear();
@@ -85,9 +86,10 @@ impl KernelCache {
 
     /// Records whether the running READ fills the pages of an asynchronous buffer.
     pub(super) async fn note_async_buffer(&self, requester: &Requester, node: FuseNodeId) {
-        let is_new = self.has_mappers(node) && !self.table.lock().pages.direct_reads.async_buffers.contains_key(&node);
+        let is_new = self.file(node, File::has_mappers)
+            && !self.table.lock().pages.direct_reads.async_buffers.contains_key(&node);
         let Some(kernel) = self.kernel().filter(|_| is_new && requester.thread != 0) else { return };
-        if kernel.pins_async_buffer(requester.thread).await && self.has_mappers(node) {
+        if kernel.pins_async_buffer(requester.thread).await && self.file(node, File::has_mappers) {
             let mut table = self.table.lock();
             // The thread may have pinned earlier pages of its buffer.
             let is_disturbed = table.pages.direct_reads.disturbed_files.contains(&node);

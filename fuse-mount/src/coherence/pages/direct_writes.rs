@@ -18,7 +18,7 @@ pub(super) struct ParallelWrite<'a> {
 
 impl Drop for ParallelWrite<'_> {
     fn drop(&mut self) {
-        self.cache.update_file(self.node, |file| _ = file.parallel_writes.remove(&self.sequence));
+        self.cache.update_file(self.node, |file| file.set_parallel_write(self.sequence, false));
     }
 }
 
@@ -26,7 +26,7 @@ impl KernelCache {
     /// Records the running request as a parallel write.
     pub(super) fn begin_parallel_write(&self, requester: &Requester, node: FuseNodeId) -> ParallelWrite<'_> {
         let sequence = requester.intent.sequence;
-        self.with_file(node, |file| file.parallel_writes.insert(sequence));
+        self.with_file(node, |file| file.set_parallel_write(sequence, true));
         ParallelWrite { cache: self, node, sequence }
     }
 
@@ -35,10 +35,9 @@ impl KernelCache {
     /// # Errors
     /// The requester was killed.
     pub(in super::super) async fn await_parallel_writes(&self, node: FuseNodeId) -> Result<(), Errno> {
-        let last = self.table.lock().file(node).and_then(|file| file.parallel_writes.last().copied());
-        let Some(last) = last else { return Ok(()) };
+        let Some(last) = self.file(node, |file| file.parallel_writes().last().copied()) else { return Ok(()) };
         tracing::debug!(inode = node.0, reason = "direct writes are running", "OPEN waits");
-        let ended = self.wait_while(node, |file| file.parallel_writes.first().is_some_and(|first| *first <= last));
+        let ended = self.wait_while(node, |file| file.parallel_writes().first().is_some_and(|first| *first <= last));
         unless_killed(ended.map(Ok)).await
     }
 }

@@ -11,10 +11,11 @@ use futures_util::FutureExt;
 use futures_util::future::join_all;
 
 use super::invalidation::STUCK_AFTER_MAX;
-use super::{ALL, CachedFile, PageInvalidation, STUCK_AFTER};
+use super::{ALL, PageInvalidation, STUCK_AFTER};
 use crate::coherence::cache::KernelCache;
+use crate::coherence::file::File;
 use crate::coherence::probes::unless_killed;
-use crate::coherence::table::{CacheTable, CachedInode};
+use crate::coherence::table::CacheTable;
 
 /// A write-through that may cache pages. A freeze waits until this is dropped.
 pub(super) struct AdmittedWrite<'a>(&'a KernelCache);
@@ -29,22 +30,11 @@ impl Drop for AdmittedWrite<'_> {
     }
 }
 
-/// Whether a mapping may have pages of the file, or is about to get some.
-fn is_exposed(file: &CachedFile) -> bool {
-    file.mappers > 0 && (file.has_pages() || !file.reading.is_empty())
-}
-
-impl CacheTable {
-    fn has_exposed_files(&self) -> bool {
-        !self.select(|inode| inode.file.as_deref().is_some_and(is_exposed)).is_empty()
-    }
-}
-
 impl KernelCache {
     /// Invalidates all writable pages. READs for pages that a mapping could dirty wait until [`KernelCache::thaw`].
     pub(crate) async fn block_stores(self: &Arc<Self>) {
         self.table.lock().pages.is_frozen = true;
-        self.invalidate_writable(|file| file.opens > 0 || file.is_writable).await;
+        self.invalidate_writable(|file| file.opens() > 0 || file.is_writable()).await;
     }
 
     /// As [`KernelCache::block_stores`]. Write-throughs wait too, so no such page is cached from the return on.
@@ -52,32 +42,29 @@ impl KernelCache {
         self.table.lock().pages.write_delay = Some(STUCK_AFTER);
         self.block_stores().await;
         let is_settled = |table: &CacheTable| {
-            table.pages.write_delay.is_none() || table.pages.admitted_writes == 0 && !table.has_exposed_files()
+            table.pages.write_delay.is_none()
+                || table.pages.admitted_writes == 0 && table.select_files(File::may_be_mapped).is_empty()
         };
         while !is_settled(&self.table.lock()) && !mutant!(WriteAtFreezeBarrier) {
             self.wait_until(|table| table.pages.write_delay.is_none() || table.pages.admitted_writes == 0).await;
-            self.invalidate_writable(is_exposed).await;
+            self.invalidate_writable(File::may_be_mapped).await;
         }
     }
 
-    async fn invalidate_writable(self: &Arc<Self>, is_selected: fn(&CachedFile) -> bool) {
-        let nodes = self.table.lock().select(|inode: &CachedInode| inode.file.as_deref().is_some_and(is_selected));
+    async fn invalidate_writable(self: &Arc<Self>, is_selected: fn(&File) -> bool) {
+        let nodes = self.table.lock().select_files(is_selected);
         let invalidations: Vec<PageInvalidation> =
             nodes.into_iter().map(|node| self.begin_invalidation(node, ALL, true)).collect();
         join_all(invalidations.iter().map(PageInvalidation::invalidate_after_reads)).await;
     }
 
     pub(crate) fn thaw(&self) {
-        {
-            let pages = &mut self.table.lock().pages;
-            (pages.is_frozen, pages.write_delay) = (false, None);
+        let mut table = self.table.lock();
+        (table.pages.is_frozen, table.pages.write_delay) = (false, None);
+        for node in table.select_files(File::has_parked_reads) {
+            table.with_file(node, |file| file.admit_unless_blocked(false));
         }
         self.changed.notify_waiters();
-        let nodes = self.table.lock().select(|inode| inode.file.as_ref().is_some_and(|file| !file.parked.is_empty()));
-        // Dropping a parked READ's sender makes it try again.
-        for node in nodes {
-            drop(self.with_file(node, |file| std::mem::take(&mut file.parked)));
-        }
     }
 
     /// Parks a write-through during a freeze. It is admitted early if the file's invalidation does not end, because
@@ -86,8 +73,7 @@ impl KernelCache {
     /// # Errors
     /// `EINTR` if the requester was killed.
     pub(super) async fn admit_write(&self, node: FuseNodeId) -> Result<AdmittedWrite<'_>, Errno> {
-        let may_park =
-            |table: &CacheTable| table.pages.write_delay.is_some() && !table.file(node).is_some_and(is_exposed);
+        let may_park = |table: &CacheTable| table.pages.write_delay.is_some() && !table.file(node).may_be_mapped();
         let mut is_overdue = false;
         loop {
             let delay = {

@@ -10,6 +10,7 @@ use fuse::{Errno, FuseNodeId, Requester};
 
 use crate::coherence::Coherence;
 use crate::coherence::cache::KernelCache;
+use crate::coherence::file::File;
 
 /// With more free space, nothing is counted. The kernel lets a FUSE mount keep far less than this dirty.
 const NEARLY_FULL_BYTES: u64 = 256 << 20;
@@ -28,7 +29,7 @@ impl Coherence {
     ) -> Result<(), Errno> {
         let (node, page_bytes) = (FuseNodeId(ino.get()), rustix::param::page_size());
         let zeroes = data.chunks(page_bytes).filter(|page| page.iter().all(|byte| *byte == 0)).count() * page_bytes;
-        if zeroes == 0 || !cache.has_mappers(node) {
+        if zeroes == 0 || !cache.file(node, File::has_mappers) {
             return Ok(());
         }
         let statfs = self.fs.known_statfs();
@@ -39,7 +40,7 @@ impl Coherence {
         {
             return Ok(());
         }
-        let needed = cache.with_file(node, |file| file.hole_bytes) + zeroes as u64;
+        let needed = cache.file(node, File::hole_bytes) + zeroes as u64;
         // The indirect blocks take less than a sixteenth, even with the smallest block size.
         if needed + needed / 16 > free
             && let Some(kernel) = cache.kernel()
@@ -48,7 +49,7 @@ impl Coherence {
             tracing::debug!(inode = node.0, offset, reason = "its hole does not fit on the volume", "READ refused");
             return Err(Errno(libc::ENOSPC));
         }
-        cache.with_file(node, |file| file.hole_bytes += zeroes as u64);
+        cache.with_file(node, |file| file.add_holes(zeroes as u64));
         Ok(())
     }
 }

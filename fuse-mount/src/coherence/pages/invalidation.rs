@@ -13,9 +13,9 @@ use fuse::{FuseNodeId, Requester};
 use futures_util::future::OptionFuture;
 
 use super::STUCK_AFTER;
-use super::file::{CachedFile, ParkedRead};
-use super::ranges::ALL;
 use crate::coherence::cache::{KernelCache, POLL};
+use crate::coherence::file::ranges::ALL;
+use crate::coherence::file::{File, Task};
 use crate::coherence::kernel::{Action, Kernel};
 use crate::coherence::probes::WARN_AFTER;
 use crate::coherence::timeouts::CALL_MAX;
@@ -34,13 +34,13 @@ pub struct PageInvalidation {
     pub(in super::super) passes_inode_lock: bool,
     /// A reader may hold the partial last page, and the file may grow afterwards.
     pub(in super::super) spares_last_page: bool,
-    /// `range` is in `CachedFile::excluded`.
+    /// No READ of `range` is admitted.
     pub(super) is_excluding: bool,
 }
 
 impl PageInvalidation {
-    fn has_work(&self, file: &CachedFile) -> bool {
-        (file.is_writable || !self.keeps_readable) && file.has_cached(&self.range)
+    fn has_work(&self, file: &File) -> bool {
+        (file.is_writable() || !self.keeps_readable) && file.has_cached(&self.range)
     }
 
     /// Returns when the kernel has none of the pages to be invalidated. READs in flight may cache more.
@@ -50,7 +50,7 @@ impl PageInvalidation {
         }
         let cache = &self.cache;
         let node = self.node;
-        let _invalidator = Invalidator::new(cache, node);
+        let _invalidator = cache.begin(node, Task::Invalidator);
         let mut stuck_after = STUCK_AFTER;
         let mut spares_last_page = self.spares_last_page && !mutant!(DropHeldPage);
         while !self.is_complete() {
@@ -58,15 +58,13 @@ impl PageInvalidation {
             if self.spares_last_page {
                 self.outlast_zero_pages().await;
             }
-            let begin =
-                |file: &mut CachedFile| file.invalidating.is_none().then(|| file.begin_notification(&self.range));
-            match cache.with_file(node, begin).flatten() {
+            match cache.with_file(node, |file| file.begin_notification(&self.range)) {
                 Some(range) => {
                     let mut notification = NotificationGuard { invalidation: self, is_done: false };
                     self.notify(range, &mut stuck_after).await;
                     notification.is_done = true;
                 }
-                None => cache.wait_while(node, |file| file.invalidating.is_some() && self.has_work(file)).await,
+                None => cache.wait_while(node, |file| file.is_notifying() && self.has_work(file)).await,
             }
         }
     }
@@ -91,7 +89,7 @@ impl PageInvalidation {
         loop {
             self.cache.clock.sleep(STUCK_AFTER).await;
             let table = self.cache.table.lock();
-            if let Some(withheld) = table.file(self.node).and_then(|file| file.withheld(range, table.pages.is_frozen)) {
+            if let Some(withheld) = table.file(self.node).withheld(range, table.pages.is_frozen) {
                 return withheld;
             }
         }
@@ -101,7 +99,7 @@ impl PageInvalidation {
         let cache = &self.cache;
         let node = self.node;
         let Some(kernel) = cache.kernel() else { return };
-        let is_writable = cache.file_matches(node, |file| file.is_writable) && !mutant!(SkipLateWriteback);
+        let is_writable = cache.file(node, File::is_writable) && !mutant!(SkipLateWriteback);
         tracing::debug!(
             inode = node.0,
             start = range.start,
@@ -153,17 +151,15 @@ impl PageInvalidation {
         let node = self.node;
         let Some(sent) = kernel.await_writeback(node, range.clone()) else { return };
         sent.await;
-        let may_hold_back = cache.file_matches(node, |file| file.mappers > 0)
-            && (cache.has_writeback(node) || cache.is_replacing(node));
-        if self.passes_inode_lock && may_hold_back && !mutant!(SkipHeldWriteback) {
+        if self.passes_inode_lock && cache.file(node, File::may_hold_back_writeback) && !mutant!(SkipHeldWriteback) {
             // `fs-core` starts invalidations too. The probe may find the inode among the thread's descriptors.
             let requester = Requester::new(fuse::polled::thread(), Intent::default());
             let mut passed = std::pin::pin!(cache.probe(&requester, node, Action::PassInodeLock));
             // A request that is being served holds the lock instead, and may be waiting for this invalidation.
             let mut until = cache.now() + CALL_MAX;
-            let is_served = || cache.size_matches(node, |size| size.is_serving() || size.direct_writes > 0);
+            let is_served = || cache.file(node, |file| file.size.is_serving() || file.runs(Task::DirectWrite));
             while cache.clock.timeout(STUCK_AFTER, &mut passed).await.is_none() {
-                if cache.is_truncating(node) {
+                if cache.file(node, |file| file.size.is_truncating()) {
                     until = cache.now() + CALL_MAX;
                 } else if cache.now() >= until || is_served() && !mutant!(AwaitServedWrite) {
                     break;
@@ -177,10 +173,9 @@ impl PageInvalidation {
 
     /// As `invalidate`, including the pages of READs in flight.
     pub(super) async fn invalidate_after_reads(&self) {
-        let is_reading = |file: &CachedFile| !file.reading.is_empty();
-        while self.cache.file_matches(self.node, |file| is_reading(file) || self.has_work(file)) {
+        while self.cache.file(self.node, |file| file.is_reading() || self.has_work(file)) {
             self.invalidate().await;
-            self.cache.wait_while(self.node, |file| is_reading(file) && !self.has_work(file)).await;
+            self.cache.wait_while(self.node, |file| file.is_reading() && !self.has_work(file)).await;
         }
     }
 
@@ -188,18 +183,12 @@ impl PageInvalidation {
     pub(super) async fn exclude(&mut self) {
         while !self.is_excluding {
             self.invalidate_after_reads().await;
-            self.is_excluding = self.cache.with_file(self.node, |file| {
-                let is_empty = file.reading.is_empty() && !self.has_work(file);
-                if is_empty {
-                    file.excluded.push(self.range.clone());
-                }
-                is_empty
-            });
+            self.is_excluding = self.cache.with_file(self.node, |file| file.exclude(&self.range));
         }
     }
 
     pub(in super::super) fn is_complete(&self) -> bool {
-        !self.cache.file_matches(self.node, |file| self.has_work(file))
+        !self.cache.file(self.node, |file| self.has_work(file))
     }
 }
 
@@ -218,25 +207,9 @@ impl service::CacheInvalidation for PageInvalidation {
 
 impl Drop for PageInvalidation {
     fn drop(&mut self) {
-        let cache = &self.cache;
-        let node = self.node;
-        let sent: Vec<_> = cache.table.lock().with_file(node, |file, is_frozen| {
-            file.invalidations -= 1;
-            if self.is_excluding
-                && let Some(index) = file.excluded.iter().position(|range| *range == self.range)
-            {
-                file.excluded.swap_remove(index);
-            }
-            if file.invalidations == 0 {
-                file.overtaking_writes = 0;
-            }
-            // Parked READs are admitted under the same lock, so that the next invalidation cannot overtake them.
-            let admitted = if file.admits_reads(is_frozen) { std::mem::take(&mut file.parked) } else { Vec::new() };
-            let admit = |parked: ParkedRead| parked.admit.send(cache.admit(node, file, parked.range, parked.thread));
-            admitted.into_iter().map(admit).collect()
-        });
-        if !sent.is_empty() {
-            cache.changed.notify_waiters();
+        let excluded = self.is_excluding.then_some(&self.range);
+        if self.cache.with_pages(self.node, |file, is_frozen| file.end_invalidation(excluded, is_frozen)) {
+            self.cache.changed.notify_waiters();
         }
     }
 }
@@ -250,21 +223,5 @@ struct NotificationGuard<'a> {
 impl Drop for NotificationGuard<'_> {
     fn drop(&mut self) {
         self.invalidation.cache.update_file(self.invalidation.node, |file| file.end_notification(self.is_done));
-    }
-}
-
-/// Counts a task in `CachedFile::invalidators`.
-pub(super) struct Invalidator<'a>(&'a KernelCache, FuseNodeId);
-
-impl<'a> Invalidator<'a> {
-    pub(super) fn new(cache: &'a KernelCache, node: FuseNodeId) -> Self {
-        cache.with_file(node, |file| file.invalidators += 1);
-        Self(cache, node)
-    }
-}
-
-impl Drop for Invalidator<'_> {
-    fn drop(&mut self) {
-        self.0.update_file(self.1, |file| file.invalidators -= 1);
     }
 }

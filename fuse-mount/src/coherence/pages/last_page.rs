@@ -8,62 +8,31 @@
 //! a truncation gets whole pages of zeroes. The kernel shows no page beyond `i_size`, so their reader has all of that
 //! time.
 
-use std::ops::Range;
-
-use fuse::{FuseNodeId, Requester};
+use fuse::Requester;
 
 use super::PageInvalidation;
-use super::file::{CachedFile, FOLIO_MAX_BYTES};
-use super::ranges::{overlap, pages_of};
-use crate::coherence::cache::{KernelCache, POLL};
+use crate::coherence::cache::POLL;
+use crate::coherence::file::{FOLIO_MAX_BYTES, File};
 use crate::coherence::kernel::Action;
-use crate::coherence::table::CacheTable;
 use crate::coherence::timeouts::YIELD_MAX;
-
-impl CacheTable {
-    /// Whether the file has an open description that can read.
-    pub(in super::super) fn has_readers(&self, node: FuseNodeId) -> bool {
-        let can_read = |file: &CachedFile| file.opens + file.mappers > file.writers;
-        self.inodes.get(&node).is_some_and(|inode| inode.omits_opens || inode.file.as_deref().is_some_and(can_read))
-    }
-}
-
-impl KernelCache {
-    /// Records that a READ of `range` has data only up to `end`.
-    pub(super) fn note_short_read(&self, node: FuseNodeId, range: &Range<u64>, end: u64) {
-        let page = pages_of(&(end..end));
-        self.with_file(node, |file| {
-            if page.end < range.end {
-                file.zero_pages_until = self.now() + YIELD_MAX;
-            }
-            if !page.is_empty() {
-                file.last_page = Some(page);
-            }
-        });
-    }
-}
 
 impl PageInvalidation {
     /// Gives the readers of pages beyond the end of the file their time.
     pub(super) async fn outlast_zero_pages(&self) {
-        let until = self.cache.table.lock().file(self.node).map(|file| file.zero_pages_until).unwrap_or_default();
-        if self.cache.now() < until {
+        let left = self.cache.file(self.node, File::zero_pages_until).saturating_sub(self.cache.now());
+        if !left.is_zero() {
             tracing::debug!(inode = self.node.0, reason = "a read has raced with a truncation", "invalidation waits");
-            self.cache.clock.sleep(until - self.cache.now()).await;
+            self.cache.clock.sleep(left).await;
         }
     }
 
     /// Returns true when the kernel has no partial last page in this range, and false if that stays referenced.
     pub(super) async fn drop_last_page(&self) -> bool {
         let (cache, node) = (&self.cache, self.node);
-        let size = cache.table.lock().size(node).map_or(0, |size| size.high());
-        let is_reading_end = |file: &CachedFile| file.reading.iter().any(|read| read.end > size);
-        let last_page = || {
-            let table = cache.table.lock();
-            let file = table.file(node)?;
-            file.last_page.clone().filter(|page| overlap(page, &self.range) && file.has_cached(page))
-        };
-        if last_page().is_none() && !cache.file_matches(node, is_reading_end) {
+        let beyond_end = cache.file(node, |file| file.size.high())..u64::MAX;
+        let is_reading_end = |file: &File| file.is_reading_in(&beyond_end);
+        let last_page = || cache.file(node, |file| file.last_page(&self.range));
+        if last_page().is_none() && !cache.file(node, is_reading_end) {
             return true;
         }
         let drop_page = async {
@@ -75,10 +44,10 @@ impl PageInvalidation {
                     return false;
                 }
                 if kernel.retrieve(node, page.start..page.start + 1).await.is_empty() {
-                    cache.with_file(node, |file| (file.last_page, file.is_last_page_pinned) = (None, false));
+                    cache.with_file(node, |file| file.end_last_page(true));
                     return true;
                 }
-                if cache.file_matches(node, |file| file.is_last_page_pinned) {
+                if cache.file(node, File::is_last_page_pinned) {
                     return false;
                 }
                 tracing::debug!(inode = node.0, reason = "the last page is in use", "invalidation waits");
@@ -87,7 +56,7 @@ impl PageInvalidation {
         };
         let is_dropped = cache.clock.timeout(YIELD_MAX, drop_page).await == Some(true);
         if !is_dropped {
-            cache.with_file(node, |file| file.is_last_page_pinned = true);
+            cache.with_file(node, |file| file.end_last_page(false));
         }
         is_dropped
     }

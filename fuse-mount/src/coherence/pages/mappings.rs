@@ -5,10 +5,9 @@ use std::sync::Arc;
 use fs_core::fs::tree_copy::Mappings;
 use fs_core::types::addr::InodeNo;
 use fuse::FuseNodeId;
-use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
 
-use super::{ALL, PageInvalidation, WRITEBACK_CONCURRENCY};
+use super::{ALL, PageInvalidation};
 use crate::coherence::cache::KernelCache;
 
 pub(crate) struct KernelMappings(pub Arc<KernelCache>);
@@ -21,7 +20,7 @@ impl Mappings for KernelMappings {
     ) -> BoxFuture<'a, ()> {
         Box::pin(async move {
             let cache = &self.0;
-            let mut nodes = cache.table.lock().select(|inode| inode.file.as_ref().is_some_and(|file| file.mappers > 0));
+            let mut nodes = cache.mappable_files();
             nodes.retain(|node| InodeNo::new(node.0).is_some_and(is_selected));
             // A store needs a page, and an invalidation parks the READ of that.
             let begin = |node: &FuseNodeId| cache.begin_invalidation(*node, ALL, true);
@@ -30,8 +29,7 @@ impl Mappings for KernelMappings {
                 pause.await;
                 drop(parking);
             });
-            let write_back = |node| cache.write_back_mappings(node, &ALL);
-            futures_util::stream::iter(nodes).for_each_concurrent(WRITEBACK_CONCURRENCY, write_back).await;
+            cache.write_back_files(nodes).await;
         })
     }
 }

@@ -15,14 +15,14 @@ use fuse::requester::AccessMode;
 use fuse::{Errno, FuseNodeId, Process, Reader, Requester};
 
 use super::invalidation::PageInvalidation;
-use super::ranges::ALL;
 use super::reading::AdmittedRead;
-use super::zeroed_writes::InodeLockHolder;
 use crate::coherence::attributes::UpdateGuard;
 use crate::coherence::cache::KernelCache;
+use crate::coherence::driver::Running;
+use crate::coherence::file::ranges::ALL;
+use crate::coherence::file::{CallKind, File, Sample, SizeEffect};
 use crate::coherence::kernel::Destination;
 use crate::coherence::policy::MmapSupport;
-use crate::coherence::size::{CallKind, KernelSize, Sample, SizeEffect};
 use crate::coherence::timeouts::YIELD_MAX;
 use crate::coherence::{CachePolicy, Coherence};
 
@@ -40,7 +40,7 @@ pub(crate) struct Overwrite<'a> {
     privileges_dropped: u64,
     invalidation: Option<PageInvalidation>,
     update: Option<UpdateGuard<'a>>,
-    _lock: Option<InodeLockHolder<'a>>,
+    _lock: Option<Running>,
 }
 
 impl Overwrite<'_> {
@@ -128,7 +128,7 @@ impl Coherence {
                 true => PageUse::Change,
                 false => PageUse::Read,
             };
-            let sample = cache.sample(node);
+            let sample = cache.file(node, |file| file.size.sample());
             let mut data = self.fs.read_pages(ino, offset, len, usage).await?;
             if reading.is_writable && !std::mem::replace(&mut has_reserved, true) {
                 self.reserve_holes(requester, cache, ino, (offset, &data)).await?;
@@ -142,7 +142,7 @@ impl Coherence {
                 Some(true) => {
                     let end = offset.saturating_add(data.len() as u64);
                     if end < range.end {
-                        cache.note_short_read(node, &range, end);
+                        cache.with_file(node, |file| file.note_short_read(&range, end, cache.now()));
                         // Until the reply, the page is in the cache but cannot be seen there.
                         requester.keep_until_reply(Box::new(reading));
                     }
@@ -150,7 +150,7 @@ impl Coherence {
                 }
                 Some(false) => {
                     // A call that waits for its reply waits for no page.
-                    if cache.size_matches(node, KernelSize::is_serving) {
+                    if cache.file(node, |file| file.size.is_serving()) {
                         waited = Duration::ZERO;
                     }
                     reading.yield_to_lowering(&mut waited).await?;
@@ -167,15 +167,15 @@ impl Coherence {
         reading: &AdmittedRead,
         (ino, data, sample): (InodeNo, &mut ReadData, Sample),
     ) -> Result<bool, Errno> {
-        let AdmittedRead { cache, node, range, is_writable } = reading;
+        let AdmittedRead { cache, node, range, is_writable, .. } = reading;
         let end = range.start.saturating_add(data.len() as u64);
         if end < range.end {
-            cache.with_size(*node, |size, _| size.observe_eof(sample, end));
+            cache.with_file(*node, |file| file.size.observe_eof(sample, end));
         }
         // The kernel must get the whole of a change, and not only the part that this READ has found.
-        if !data.is_empty() && cache.size_matches(*node, |size| size.high() < end) {
+        if !data.is_empty() && cache.file(*node, |file| file.size.high() < end) {
             let found = if end < range.end { end } else { self.fs.getattr(ino).await?.size_bytes };
-            cache.with_size(*node, |size, floor| size.observe(sample, found, floor));
+            cache.with_file(*node, |file| file.observe(sample, found));
         }
         let covered = if data.is_empty() { Some(end) } else { cache.cover(*node, end).await };
         let Some(covered) = covered else { return Ok(false) };
@@ -247,9 +247,7 @@ impl Coherence {
             return self.write_back_all_mappings().await;
         }
         let nodes = match &self.policy {
-            CachePolicy::Shared(cache) => {
-                cache.table.lock().select(|inode| inode.file.as_ref().is_some_and(|file| file.mappers > 0))
-            }
+            CachePolicy::Shared(cache) => cache.mappable_files(),
             CachePolicy::Unshared(unshared) => unshared.mappable_files(),
         };
         for writeback in nodes.into_iter().filter_map(|node| kernel.await_writeback(node, ALL)) {
@@ -261,7 +259,7 @@ impl Coherence {
     pub(crate) fn has_writeback(&self, node: FuseNodeId) -> bool {
         match &self.policy {
             CachePolicy::Unshared(unshared) => unshared.written_back.lock().contains(&node),
-            CachePolicy::Shared(cache) => cache.has_writeback(node) && !mutant!(LoseMappedMtime),
+            CachePolicy::Shared(cache) => cache.file(node, File::has_writeback) && !mutant!(LoseMappedMtime),
         }
     }
 
@@ -319,7 +317,7 @@ impl Coherence {
         let node = FuseNodeId(ino.get());
         let end = offset.saturating_add(data.len() as u64);
         // Without peers the kernel knows the end of the file, and may send the parts of one append concurrently.
-        let is_position = |cache: &Arc<KernelCache>| cache.size_matches(node, |size| !size.is_append(offset));
+        let is_position = |cache: &Arc<KernelCache>| cache.file(node, |file| !file.size.is_append(offset));
         let flags = WriteFlags {
             append: flags.append && self.shared().is_none_or(|it| !is_position(it)) && self.mode.is_shared(),
             ..flags
@@ -423,9 +421,10 @@ impl Coherence {
                 return Ok(self.fs.write_back(ino, range.start, data, flags).await?.len);
             }
         };
-        cache.note_writeback(node, range.end - range.start);
+        cache.with_file(node, |file| file.note_writeback(range.end - range.start));
+        drop(cache.disturb(node));
         if self.page_policy().may_write_through() {
-            cache.note_zeroed_tail(node, range.end);
+            cache.with_file(node, |file| file.note_zeroed_tail(range.end));
         }
         if !cache.covers_writeback(node, &range).await {
             if self.page_policy().may_write_through() && cache.precedes_write_through(node, &range).await {

@@ -14,7 +14,7 @@ pub(super) const THREADS_MAX: usize = 4096;
 pub(crate) struct PageState {
     pub(super) direct_reads: DirectReads,
     /// The volume is frozen, so no page that a mapping can dirty may be cached.
-    pub(super) is_frozen: bool,
+    pub is_frozen: bool,
     /// Set while a freeze parks write-throughs: how long one waits for the invalidation of its file.
     pub(super) write_delay: Option<Duration>,
     /// The write-throughs that are being executed.

@@ -7,6 +7,7 @@ use fuse::{Notifier, Requester};
 use futures_util::poll;
 
 use super::*;
+use crate::coherence::file::{CallKind, SizeEffect};
 use crate::coherence::{CacheMode, Linux, Uptime};
 
 const PAGE: u64 = 1 << 16;
@@ -222,4 +223,21 @@ async fn a_demotion_admits_no_read_into_a_write_through() {
     assert!(poll!(&mut read).is_pending());
     drop(write);
     read.await.unwrap();
+}
+
+#[tokio::test]
+async fn a_raise_for_a_peer_does_not_wait_for_a_probe_that_a_withheld_read_blocks() {
+    let pages = pages();
+    pages.open(Requester::none(), FILE);
+    let _excluded = pages.exclude(FILE, 0..PAGE).await;
+    let mut read = pin!(pages.begin_read(Requester::none(), FILE, 0..PAGE));
+    assert!(poll!(&mut read).is_pending());
+    let _probe = pages.begin(FILE, Task::ApplyingProbe);
+    pages.with_file(FILE, |file| {
+        file.size.begin(1, CallKind::Probe);
+        file.size.reply(Some(SizeEffect::Exactly(0)));
+        file.grow(PAGE);
+    });
+    // The exclusion may be waiting for the glock of that peer.
+    assert!(poll!(pin!(pages.raise(Requester::none(), FILE))).is_ready());
 }

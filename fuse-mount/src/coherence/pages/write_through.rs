@@ -12,10 +12,10 @@ use std::time::Duration;
 use fuse::{FuseNodeId, Requester};
 
 use super::STUCK_AFTER;
-use super::file::{CachedFile, Refills};
-use super::invalidation::{Invalidator, PageInvalidation};
-use super::ranges::{overlap, pages_of};
+use super::invalidation::PageInvalidation;
 use crate::coherence::cache::KernelCache;
+use crate::coherence::file::ranges::{overlap, pages_of};
+use crate::coherence::file::{File, Task, WriteStep};
 use crate::coherence::timeouts::YIELD_MAX;
 
 /// A write-through whose pages hold its data or are absent. No READ refills them until this is dropped.
@@ -29,13 +29,6 @@ pub(super) struct WriteThrough {
     extension: Option<Range<u64>>,
 }
 
-/// What a write-through has to do next.
-enum WriteThroughStep {
-    AwaitReads,
-    Invalidate(Range<u64>),
-    Execute,
-}
-
 impl KernelCache {
     /// Drops the pages of a failed write-through, whether or not the glock covers them. Some kernels would keep
     /// showing its data. Cached reads wait for that in their GETATTR.
@@ -43,12 +36,12 @@ impl KernelCache {
         if range.is_empty() || mutant!(RereadFailedWrite) {
             return;
         }
-        self.with_file(node, |file| file.stale_tails += 1);
-        let invalidation = self.begin_invalidation(node, pages_of(range), false);
+        let (task, invalidation) =
+            (self.begin(node, Task::StaleTail), self.begin_invalidation(node, pages_of(range), false));
         let mut stuck_after = STUCK_AFTER;
         self.clock.spawn(async move {
             invalidation.notify(invalidation.range.clone(), &mut stuck_after).await;
-            invalidation.cache.update_file(node, CachedFile::end_stale_tail);
+            drop(task);
         });
     }
 
@@ -69,46 +62,19 @@ impl KernelCache {
         let last = pages_of(&(end.saturating_sub(1)..end));
         let invalidation = self.begin_invalidation(node, pages.clone(), false);
         let mut write = WriteThrough { invalidation, suspect_from: None, extension: None };
-        let is_reading = |file: &CachedFile| file.reading.iter().any(|read| overlap(read, &pages));
-        let thread = requester.thread;
-        let mut stuck_after = STUCK_AFTER;
-        let mut invalidator = None;
-        let mut zeroable = beyond_size.map(pages_of);
+        let (mut stuck_after, mut invalidator, mut zeroable) = (STUCK_AFTER, None, beyond_size.cloned());
         loop {
-            let next = self.with_file(node, |file| {
-                // The writer's own READs precede its copy.
-                if thread != 0 && file.refills.thread == thread || mutant!(KeepRefilledPages) {
-                    file.refills = Refills::default();
-                }
-                let is_reading = is_reading(file);
-                let refills = &mut file.refills.ranges;
-                if let Some(range) = zeroable.take() {
-                    refills.insert(range);
-                    file.refills.thread = 0;
-                }
-                let refilled = refills.within(&(pages.start..last.start)).chain(refills.within(&last)).next();
-                match refilled {
-                    _ if is_reading => WriteThroughStep::AwaitReads,
-                    Some(range) => {
-                        refills.remove(&range);
-                        file.filled.remove(&range);
-                        WriteThroughStep::Invalidate(range)
-                    }
-                    None => {
-                        file.writing = Some(pages.clone());
-                        WriteThroughStep::Execute
-                    }
-                }
-            });
-            let range = match next {
-                WriteThroughStep::Execute => return write,
-                WriteThroughStep::AwaitReads => {
-                    self.wait_while(node, is_reading).await;
+            let step =
+                self.with_file(node, |file| file.next_write_step(requester.thread, &(offset..end), zeroable.take()));
+            let range = match step {
+                WriteStep::Execute => return write,
+                WriteStep::AwaitReads => {
+                    self.wait_while(node, |file| file.is_reading_in(&pages)).await;
                     continue;
                 }
-                WriteThroughStep::Invalidate(range) => range,
+                WriteStep::Invalidate(range) => range,
             };
-            invalidator.get_or_insert_with(|| Invalidator::new(self, node));
+            invalidator.get_or_insert_with(|| self.begin(node, Task::Invalidator));
             let index = |at: u64| usize::try_from(at.clamp(offset, end) - offset).unwrap_or(usize::MAX);
             let part = data.get(index(range.start)..index(range.end)).unwrap_or_default();
             // The locked folio can also contain earlier pages.
@@ -131,20 +97,16 @@ impl KernelCache {
     /// holds. READs of the pages that the kernel still has then fail until the writeback has ended.
     pub(super) async fn save_stores(self: &Arc<Self>, node: FuseNodeId, range: Range<u64>) {
         let pages = pages_of(&range);
-        let may_be_dirty = |file: &CachedFile| file.is_writable && file.mappers > 0 && file.has_cached(&pages);
-        if range.is_empty() || !self.file_matches(node, may_be_dirty) || mutant!(RereadFailedWrite) {
+        let may_be_dirty = |file: &File| file.may_be_dirty() && file.has_cached(&pages);
+        if range.is_empty() || !self.file(node, may_be_dirty) || mutant!(RereadFailedWrite) {
             return;
         }
-        self.invalidate_tail(node, range.start);
-        self.clock.timeout(YIELD_MAX, self.wait_while(node, |file| file.stale_tails > 0)).await;
+        self.invalidate_tail(node, range.start, false);
+        self.clock.timeout(YIELD_MAX, self.await_end(node, Task::StaleTail)).await;
         let Some(kernel) = self.kernel() else { return };
-        for start in pages.step_by(rustix::param::page_size()).take_while(|_| self.has_stale_tail(node)) {
+        for start in pages.step_by(rustix::param::page_size()).take_while(|_| self.runs(node, Task::StaleTail)) {
             if !kernel.retrieve(node, start..start + 1).await.is_empty() {
-                self.with_file(node, |file| {
-                    if file.stale_tails > 0 {
-                        file.unsaved.insert(pages_of(&(start..start + 1)));
-                    }
-                });
+                self.with_file(node, |file| file.note_unsaved(start));
             }
         }
     }
@@ -152,9 +114,7 @@ impl KernelCache {
     /// Whether this node holds the glock for a writeback of `range`. A mapping can dirty the pages of a write-through
     /// that still waits for the glock, so this first waits for such a write.
     pub(super) async fn covers_writeback(&self, node: FuseNodeId, range: &Range<u64>) -> bool {
-        let is_early =
-            |file: &CachedFile| !file.has_cached(range) && file.writing.as_ref().is_some_and(|w| overlap(w, range));
-        self.wait_while(node, is_early).await;
+        self.wait_while(node, |file| file.is_early_writeback(range)).await;
         self.has_cached(node, range)
     }
 
@@ -194,14 +154,12 @@ impl WriteThrough {
 impl Drop for WriteThrough {
     fn drop(&mut self) {
         let PageInvalidation { cache, node, range, .. } = &self.invalidation;
-        cache.update_file(*node, |file| (file.writing, file.refills) = (None, Refills::default()));
+        let zeroable = cache.with_file(*node, File::end_write);
+        cache.changed.notify_waiters();
         // `block_stores` has missed these pages.
-        let is_frozen = cache.table.lock().pages.is_frozen;
-        let zeroable = cache.with_file(*node, |file| file.zeroable);
-        if let Some(offset) =
-            [is_frozen.then_some(range.start), self.suspect_from, zeroable].into_iter().flatten().min()
-        {
-            cache.invalidate_tail(*node, offset);
+        let frozen = cache.is_frozen().then_some(range.start);
+        if let Some(offset) = [frozen, self.suspect_from, zeroable].into_iter().flatten().min() {
+            cache.invalidate_tail(*node, offset, false);
         }
         if let Some(part) = self.extension.take() {
             cache.guard_extension(*node, part);

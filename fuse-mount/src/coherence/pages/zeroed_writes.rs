@@ -19,32 +19,15 @@ use std::time::Duration;
 use fuse::{Errno, FuseNodeId, Requester};
 
 use super::STUCK_AFTER;
-use super::file::Zeroings;
-use super::ranges::pages_of;
 use crate::coherence::Coherence;
 use crate::coherence::cache::{KernelCache, POLL};
+use crate::coherence::driver::Running;
+use crate::coherence::file::{File, Task};
 use crate::coherence::kernel::{Action, MountProbe, ThreadState};
 
 /// How long a reply waits for a probe to reach the inode lock. That takes well under a millisecond on an idle machine;
 /// this leaves room for an overloaded one.
 const SETTLE_MAX: Duration = Duration::from_millis(250);
-/// Limits the probes of one file that wait for its inode lock.
-const PROBES_MAX: usize = 4;
-
-/// A request whose thread holds the kernel's inode lock until the reply. Dropping this settles the file's zeroings.
-#[derive(Debug)]
-pub(crate) struct InodeLockHolder<'a>(&'a KernelCache, FuseNodeId);
-
-impl Drop for InodeLockHolder<'_> {
-    fn drop(&mut self) {
-        self.0.update_file(self.1, |file| {
-            file.zeroings.lock_holders -= 1;
-            if !mutant!(KeepZeroings) {
-                file.zeroings.settle(file.zeroings.version);
-            }
-        });
-    }
-}
 
 /// The bytes of `part` of the file, in the `data` of a write at `offset`.
 fn indices(offset: u64, part: &Range<u64>) -> Range<usize> {
@@ -58,32 +41,15 @@ fn may_be_zeroed(offset: u64, data: &[u8], part: &Range<u64>) -> bool {
 }
 
 impl Coherence {
-    /// Begins a request that the kernel sends with the inode lock held. Drop the result just before the reply.
-    pub(crate) fn hold_inode_lock(&self, node: FuseNodeId) -> Option<InodeLockHolder<'_>> {
+    /// Begins a request that the kernel sends with the inode lock held. Dropping the result, just before the reply,
+    /// settles the file's zeroings.
+    pub(crate) fn hold_inode_lock(&self, node: FuseNodeId) -> Option<Running> {
         let cache = self.shared().filter(|_| self.page_policy().may_write_through())?;
-        if !cache.file_matches(node, |file| file.mappers > 0) {
-            return None;
-        }
-        cache.with_file(node, |file| file.zeroings.lock_holders += 1);
-        Some(InodeLockHolder(cache, node))
+        cache.file(node, File::has_mappers).then(|| cache.begin(node, Task::LockHolder))
     }
 }
 
 impl KernelCache {
-    /// Records that a writeback ends at `end`. If that is `i_size`, the kernel may have zeroed the rest of that folio.
-    pub(super) fn note_zeroed_tail(&self, node: FuseNodeId, end: u64) {
-        if pages_of(&(end..end)).is_empty() {
-            return;
-        }
-        self.with_file(node, |file| {
-            if file.mappers > 0 {
-                let rest = file.rest_of_folio(end);
-                file.zeroings.parts.insert(rest);
-                file.zeroings.version += 1;
-            }
-        });
-    }
-
     fn may_zero_in_writeback(&self) -> bool {
         self.kernel().is_none_or(|kernel| !kernel.writes_back_copies())
     }
@@ -94,32 +60,20 @@ impl KernelCache {
     /// The lock's holder may be waiting for that reply, as fsync(2) does for a writeback. So this also returns when the
     /// probe is blocked. The holder's own request then settles the zeroings.
     pub(super) async fn settle_zeroings(self: &Arc<Self>, requester: &Requester, node: FuseNodeId) {
-        let may_zero = self.may_zero_in_writeback();
-        let needs_probe = |zeroings: &Zeroings| may_zero && zeroings.lock_holders == 0 && !zeroings.parts.is_empty();
-        if !self.file_matches(node, |file| needs_probe(&file.zeroings) && file.zeroings.probes < PROBES_MAX)
-            || mutant!(KeepZeroings)
-        {
+        let Some(version) = self.file(node, File::due_settling).filter(|_| self.may_zero_in_writeback()) else {
             return;
-        }
+        };
         let Some(probe) = self.new_probe(requester, node, Action::PassInodeLock, None) else { return };
-        let version = self.with_file(node, |file| {
-            file.zeroings.probes += 1;
-            file.zeroings.version
-        });
-        let (cache, running) = (Arc::clone(self), Arc::clone(&probe));
+        let (task, running) = (self.begin(node, Task::SettlingProbe), Arc::clone(&probe));
         self.clock.spawn(async move {
-            let has_passed = matches!(cache.run_probe(running).await, Ok(Some(_)));
-            cache.update_file(node, |file| {
-                file.zeroings.probes -= 1;
-                if has_passed {
-                    file.zeroings.settle(version);
-                }
-            });
+            if matches!(task.cache.run_probe(running).await, Ok(Some(_))) {
+                task.cache.with_file(node, |file| file.settle_zeroings(version));
+            }
         });
         let wait = async {
             tokio::select! {
                 biased;
-                () = self.wait_while(node, |file| file.zeroings.probes > 0 && needs_probe(&file.zeroings)) => "passed",
+                () = self.wait_while(node, |file| file.runs(Task::SettlingProbe) && file.awaits_settling()) => "passed",
                 () = self.until_blocked(&probe) => "the lock is held",
             }
         };
@@ -149,21 +103,11 @@ impl KernelCache {
         node: FuseNodeId,
         write: &Range<u64>,
     ) -> Result<Option<Range<u64>>, Errno> {
-        let size = match self.with_size(node, |size, _| (size.exact_after_writes(), size.low())) {
-            Some((Some(size), _)) => size,
-            Some((None, low)) => self.probe(requester, node, Action::Nothing).await?.map_or(low, |it| it.0.size),
-            None => return Ok(None),
+        let size = match self.file(node, |file| (file.size.exact_after_writes(), file.size.low())) {
+            (Some(size), _) => size,
+            (None, low) => self.probe(requester, node, Action::Nothing).await?.map_or(low, |it| it.0.size),
         };
-        Ok(self.with_file(node, |file| {
-            let rest = file.rest_of_folio(size);
-            let page = pages_of(&(size..size));
-            let part = rest.start.max(write.start)..rest.end.min(write.end);
-            if !part.is_empty() && file.reading.is_empty() && !file.has_cached(&rest) {
-                file.filled.remove(&pages_of(&rest));
-            }
-            let is_up_to_date = file.filled.overlaps(&part) || write.start <= page.start && page.end <= write.end;
-            (!part.is_empty() && is_up_to_date && !mutant!(KeepExtendedPage)).then_some(part)
-        }))
+        Ok(self.with_file(node, |file| file.cached_beyond(size, write)))
     }
 
     /// Rereads the zeroes of a write-through from the writer's buffer, where the kernel may have put them. Returns the
@@ -184,7 +128,7 @@ impl KernelCache {
     ) -> Result<Option<Vec<u8>>, Errno> {
         let Some(kernel) = self.kernel().filter(|_| !mutant!(TrustZeroedWrite)) else { return Ok(None) };
         let range = offset..offset.saturating_add(data.len() as u64);
-        let mut parts: Vec<_> = self.with_file(node, |file| file.zeroings.parts.within(&range).collect());
+        let mut parts = self.file(node, |file| file.zeroings_in(&range));
         parts.extend(beyond_size);
         parts.retain(|part| may_be_zeroed(offset, data, part));
         let mut restored = None;
@@ -218,12 +162,12 @@ impl KernelCache {
         // another writeback.
         self.clock.sleep(STUCK_AFTER).await;
         kernel.await_queued(vec![node]).await;
-        let parts: Vec<_> = self.with_file(node, |file| file.zeroings.parts.within(&range).collect());
+        let parts = self.file(node, |file| file.zeroings_in(&range));
         if !parts.iter().any(|part| may_be_zeroed(offset, data, part)) || mutant!(TrustUnsettledZeroes) {
             return Ok(());
         }
         tracing::warn!(inode = node.0, "a writeback may have zeroed a write; it fails with EINTR");
-        self.with_file(node, |file| file.zeroings.parts.remove(&range));
+        self.with_file(node, |file| file.forget_zeroings(&range));
         Err(Errno::INTR)
     }
 }

@@ -19,8 +19,9 @@ use fs_core::types::addr::InodeNo;
 use fuse::{Errno, FuseNodeId, Requester};
 
 use super::STUCK_AFTER;
-use super::ranges::{overlap, pages_of};
 use crate::coherence::cache::KernelCache;
+use crate::coherence::file::ranges::pages_of;
+use crate::coherence::file::{File, Task};
 use crate::coherence::kernel::Action;
 use crate::coherence::timeouts::YIELD_MAX;
 
@@ -44,10 +45,6 @@ fn keep_stored(data: &mut [u8], stored: &[u8], zeroable: usize, page_bytes: usiz
     is_complete
 }
 
-fn is_zero(bytes: &[u8]) -> bool {
-    bytes.iter().all(|byte| *byte == 0)
-}
-
 impl KernelCache {
     /// Called before a READ fills writable pages with `data`, which is within `i_size`. Waits until no write-through
     /// will zero that data by an earlier size, or else marks the pages as exposed.
@@ -60,9 +57,7 @@ impl KernelCache {
         node: FuseNodeId,
         (offset, data): (u64, &[u8]),
     ) -> Result<(), Errno> {
-        let Some((settled, high)) = self.with_size(node, |size, _| (size.settled(), size.high())) else {
-            return Ok(());
-        };
+        let (settled, high) = self.file(node, |file| (file.size.settled(), file.size.high()));
         let has_data_above = || {
             let last = data.iter().rposition(|byte| *byte != 0);
             last.is_some_and(|last| offset + last as u64 >= settled)
@@ -73,14 +68,14 @@ impl KernelCache {
         let Some(probe) = self.new_probe(requester, node, Action::PassInodeLock, None) else { return Ok(()) };
         // A probe that is merely slow proves nothing, and an exposure would make later stores of zeroes fail.
         let is_stuck = async {
-            self.clock.sleep(if self.has_mappers(node) { YIELD_MAX } else { STUCK_AFTER }).await;
+            self.clock.sleep(if self.file(node, File::has_mappers) { YIELD_MAX } else { STUCK_AFTER }).await;
             if !mutant!(ExposeAfterSlowProbe) {
                 self.clock.timeout(SLOW_PROBE_MAX, self.until_blocked(&probe)).await;
             }
         };
         // A call that has sent its request holds the inode lock, and has done its zeroing.
         let is_served = async {
-            while !self.size_matches(node, |size| size.is_serving() || size.settled() >= high) {
+            while !self.file(node, |file| file.size.is_serving() || file.size.settled() >= high) {
                 self.clock.sleep(STUCK_AFTER).await;
             }
         };
@@ -93,32 +88,18 @@ impl KernelCache {
         Ok(())
     }
 
-    /// Whether a mapping may store to the file. Only then can an exposure make a writeback fail.
-    pub(in super::super) fn has_mappers(&self, node: FuseNodeId) -> bool {
-        self.file_matches(node, |file| file.mappers > 0)
-    }
-
     /// Marks the pages from `first` on as exposed, and invalidates them once the inode lock is free.
     fn expose(self: &Arc<Self>, node: FuseNodeId, first: u64) {
         if mutant!(TrustExposedPages) {
             return;
         }
         tracing::debug!(inode = node.0, offset = first, "the kernel may zero cached data");
-        self.with_file(node, |file| {
-            file.exposures += 1;
-            file.zeroable = Some(file.zeroable.map_or(first, |earlier| earlier.min(first)));
-        });
-        let cache = Arc::clone(self);
+        let task = self.begin(node, Task::Exposure);
+        self.with_file(node, |file| file.expose(first));
         self.clock.spawn(async move {
-            cache.probe(Requester::none(), node, Action::PassInodeLock).await.ok();
-            cache.spawn_tail_invalidation(node, first, true);
-            cache.wait_while(node, |file| file.stale_tails > 0).await;
-            cache.with_file(node, |file| {
-                file.exposures -= 1;
-                if file.exposures == 0 {
-                    file.zeroable = None;
-                }
-            });
+            task.cache.probe(Requester::none(), node, Action::PassInodeLock).await.ok();
+            task.cache.invalidate_tail(node, first, true);
+            task.cache.await_end(node, Task::StaleTail).await;
         });
     }
 
@@ -126,10 +107,10 @@ impl KernelCache {
     /// have zeroed that part, and takes its length from `i_size` only when it is sent.
     pub(super) fn guard_extension(self: &Arc<Self>, node: FuseNodeId, part: Range<u64>) {
         let invalidation = self.begin_invalidation(node, pages_of(&part), false);
-        self.with_file(node, |file| file.extensions.push(part.clone()));
+        self.with_file(node, |file| file.set_extension(part.clone(), true));
         self.clock.spawn(async move {
             invalidation.invalidate().await;
-            invalidation.cache.with_file(node, |file| file.extensions.retain(|other| *other != part));
+            invalidation.cache.with_file(node, |file| file.set_extension(part, false));
         });
     }
 
@@ -137,13 +118,10 @@ impl KernelCache {
     fn zeroable_from(&self, node: FuseNodeId, offset: u64, data: &[u8]) -> Option<u64> {
         let range = offset..offset + data.len() as u64;
         let index = |at: u64| usize::try_from(at.clamp(range.start, range.end) - offset).unwrap_or(usize::MAX);
-        let is_zeroed = |part: &&Range<u64>| {
-            overlap(part, &range) && data.get(index(part.start)..index(part.end)).is_some_and(is_zero)
+        let is_zero = |part: &Range<u64>| {
+            data.get(index(part.start)..index(part.end)).is_some_and(|bytes| bytes.iter().all(|byte| *byte == 0))
         };
-        self.with_file(node, |file| {
-            let extensions = file.extensions.iter().filter(is_zeroed).map(|part| part.start);
-            extensions.chain(file.zeroable.filter(|first| *first < range.end)).min()
-        })
+        self.file(node, |file| file.zeroable_in(&range, is_zero))
     }
 
     /// Keeps the writeback of exposed pages or of a guarded extension from zeroing the file's data. Returns false if

@@ -8,38 +8,12 @@ use std::sync::Arc;
 
 use fuse::{FuseNodeId, Requester};
 
-use super::KernelSize;
 use crate::coherence::Coherence;
 use crate::coherence::cache::{KernelCache, POLL};
+use crate::coherence::file::ranges::ALL;
+use crate::coherence::file::{File, KernelSize};
 use crate::coherence::kernel::Action;
-use crate::coherence::pages::ALL;
-use crate::coherence::table::CacheTable;
 use crate::coherence::timeouts::{CALL_MAX, YIELD_MAX};
-
-impl CacheTable {
-    /// Whether a demotion must wait for the end of a call. Nothing acts on the size of a closed file, but its peers may
-    /// still be learning that.
-    pub(in super::super) fn has_unfinished_call(&self, node: FuseNodeId) -> bool {
-        let keeps_glock = |size: &KernelSize| size.keeps_glock() && (size.is_serving() || self.is_open(node));
-        self.size(node).is_some_and(keeps_glock) && !mutant!(DemoteWithinCall)
-    }
-}
-
-/// A demotion that has had to wait for a call. Further calls that would keep the glock yield to it.
-pub(in super::super) struct WaitingDemotion<'a>(&'a KernelCache, FuseNodeId);
-
-impl<'a> WaitingDemotion<'a> {
-    pub(in super::super) fn new(cache: &'a KernelCache, node: FuseNodeId) -> Self {
-        cache.with_size(node, |size, _| size.demotions += 1);
-        Self(cache, node)
-    }
-}
-
-impl Drop for WaitingDemotion<'_> {
-    fn drop(&mut self) {
-        self.0.update_size(self.1, |size, _| size.demotions = size.demotions.saturating_sub(1));
-    }
-}
 
 impl KernelCache {
     /// Waits while `is_unfinished` holds for the call that has the inode lock. Once that call has its reply, the wait
@@ -49,18 +23,18 @@ impl KernelCache {
         node: FuseNodeId,
         is_unfinished: impl Fn(&KernelSize) -> bool,
     ) {
-        if !self.size_matches(node, &is_unfinished) {
+        let is_unfinished = |file: &File| is_unfinished(&file.size);
+        if !self.file(node, is_unfinished) {
             return;
         }
         tracing::debug!(inode = node.0, "waiting for the end of a system call");
         let pass = async {
             loop {
-                let replied =
-                    self.with_size(node, |size, _| (!size.is_serving()).then(|| size.last_request())).flatten();
+                let replied = self.file(node, |file| (!file.size.is_serving()).then(|| file.size.last_request()));
                 // The probe's own request ends the call, except where it sends none, as on a read-only mount.
                 self.probe(Requester::none(), node, Action::PassInodeLock).await.ok();
                 if let Some(request) = replied {
-                    self.update_size(node, |size, _| size.note_unlocked_after(request));
+                    self.update_file(node, |file| file.size.note_unlocked_after(request));
                 }
                 self.clock.sleep(POLL).await;
             }
@@ -70,22 +44,22 @@ impl KernelCache {
             while self.now() < until {
                 self.clock.sleep(POLL).await;
                 // Not each request that proves the end of the call wakes the waiters.
-                if !self.size_matches(node, &is_unfinished) {
+                if !self.file(node, is_unfinished) {
                     return;
                 }
                 // The call may be waiting in the kernel for the page of a READ.
                 self.admit_parked(node, &ALL);
                 // On a frozen volume, the next part of an append waits for the thaw.
-                if self.size_matches(node, KernelSize::is_serving) && !self.is_frozen() {
+                if self.file(node, |file| file.size.is_serving()) && !self.is_frozen() {
                     until = self.now() + CALL_MAX;
                 }
             }
             tracing::debug!(inode = node.0, "the inode lock stays taken");
-            self.with_size(node, |size, _| size.release_glock());
+            self.with_file(node, |file| file.size.release_glock());
         };
         tokio::select! {
             biased;
-            () = self.wait_until(|table| !table.size(node).is_some_and(&is_unfinished)) => {}
+            () = self.wait_while(node, is_unfinished) => {}
             () = pass => {}
             () = expire => {}
         }
@@ -94,11 +68,7 @@ impl KernelCache {
     /// Delays a request that begins a new call while a demotion is about to pass. The limit is needed because the
     /// demotion can wait for the request's pages.
     pub(in super::super) async fn yield_to_demotion(&self, node: FuseNodeId) {
-        let must_yield = |size: &KernelSize| size.demotions > 0 && !size.keeps_glock();
-        if self.size_matches(node, must_yield) {
-            tracing::debug!(inode = node.0, reason = "a demotion waits", "change waits");
-            self.clock.timeout(YIELD_MAX, self.wait_until(|table| !table.size(node).is_some_and(must_yield))).await;
-        }
+        self.yield_while(node, (YIELD_MAX, "a demotion waits"), File::has_due_demotion).await;
     }
 }
 
@@ -106,6 +76,6 @@ impl Coherence {
     /// Whether the running request is a probe that has only come to take the inode lock.
     pub(crate) fn passes_inode_lock(&self, requester: &Requester, node: FuseNodeId) -> bool {
         let cache = self.shared().filter(|cache| cache.serves_probe(requester));
-        cache.inspect(|cache| cache.update_size(node, |size, _| size.note_no_writer(true))).is_some()
+        cache.inspect(|cache| cache.update_file(node, |file| file.size.note_no_writer(true))).is_some()
     }
 }

@@ -8,11 +8,10 @@ use std::time::Duration;
 
 use fuse::{Errno, FuseNodeId, Requester};
 
-use super::KernelSize;
 use crate::coherence::cache::KernelCache;
+use crate::coherence::file::{File, Task};
 use crate::coherence::kernel::Action;
 use crate::coherence::probes::unless_killed;
-use crate::coherence::table::CacheTable;
 use crate::coherence::timeouts::{CALL_MAX, YIELD_MAX};
 
 impl KernelCache {
@@ -26,14 +25,15 @@ impl KernelCache {
         node: FuseNodeId,
         end: u64,
     ) -> Result<bool, Errno> {
-        let excess = self.with_size(node, |size, _| size.has_excess().then(|| size.sample())).flatten();
+        let excess = self.file(node, |file| file.size.has_excess().then(|| file.size.sample()));
         let Some(sample) = excess else { return Ok(true) };
         let Some((found, _)) = self.probe(requester, node, Action::Nothing).await? else { return Ok(true) };
-        if self.with_size(node, |size, _| size.confirm(sample, found.size)) != Some(false) || found.size <= end {
+        if self
+            .with_file(node, |file| file.size.confirm(sample, found.size) || file.size.after_reply(found.size) <= end)
+        {
             return Ok(true);
         }
-        // The reply to a local truncation sets the size too.
-        if self.size_matches(node, |size| size.probes == 0 && !size.is_truncating()) {
+        if !self.file(node, File::is_being_lowered) {
             self.apply_attributes(node);
         }
         Ok(false)
@@ -42,17 +42,14 @@ impl KernelCache {
     /// How long the inode lock may stay taken before a report lowers `i_size`, which needs no lock. Only a
     /// write-through can have data in the pages that a report zeroes.
     pub(in super::super) fn report_delay(&self, node: FuseNodeId) -> Duration {
-        if self.has_mappers(node) && !mutant!(LowerBesideWrite) { CALL_MAX } else { YIELD_MAX }
+        if self.file(node, File::has_mappers) && !mutant!(LowerBesideWrite) { CALL_MAX } else { YIELD_MAX }
     }
 
     /// Starts a probe whose report lowers `i_size`, for a READ on whose page the holder of the inode lock waits.
     pub(in super::super) fn lower_by_report(self: &Arc<Self>, node: FuseNodeId) {
-        if self.with_size(node, |size, _| std::mem::replace(&mut size.is_reporting, true)) == Some(false) {
-            let cache = Arc::clone(self);
-            self.clock.spawn(async move {
-                cache.probe(Requester::none(), node, Action::Refresh).await.ok();
-                cache.with_size(node, |size, _| size.is_reporting = false);
-            });
+        if !self.runs(node, Task::ReportingProbe) {
+            let task = self.begin(node, Task::ReportingProbe);
+            self.clock.spawn(async move { _ = task.cache.probe(Requester::none(), node, Action::Refresh).await });
         }
     }
 
@@ -66,16 +63,12 @@ impl KernelCache {
         requester: &Requester,
         node: FuseNodeId,
     ) -> Result<(), Errno> {
-        let has_excess =
-            |table: &CacheTable| table.is_open(node) && table.size(node).is_some_and(KernelSize::has_excess);
         let limit = self.report_delay(node);
         let mut until = self.now() + limit;
-        while has_excess(&self.table.lock()) && self.now() < until && !self.fits(requester, node, 0).await? {
-            let is_done = |table: &CacheTable| {
-                !has_excess(table) || table.size(node).is_some_and(|size| size.probes == 0 && !size.is_truncating())
-            };
-            unless_killed(async { Ok(self.clock.timeout(YIELD_MAX, self.wait_until(is_done)).await) }).await?;
-            if self.size_matches(node, KernelSize::is_serving) {
+        while self.file(node, File::uses_excess) && self.now() < until && !self.fits(requester, node, 0).await? {
+            let lowered = self.wait_while(node, |file| file.uses_excess() && file.is_being_lowered());
+            unless_killed(async { Ok(self.clock.timeout(YIELD_MAX, lowered).await) }).await?;
+            if self.file(node, |file| file.size.is_serving()) {
                 until = self.now() + limit;
             }
         }

@@ -15,7 +15,8 @@
 //! node of the previous release, and beside a local call that cannot end first. `i_size` is then *in excess*, until
 //! `excess` has lowered it.
 //!
-//! `state` and `watches` are the state machines, and `wire` has the messages.
+//! These modules drive the state machine of each [file](super::file). `watches` is that of the mount, and `wire` has
+//! the messages.
 
 mod calls;
 mod excess;
@@ -23,60 +24,9 @@ mod floors;
 mod peers;
 mod raise;
 mod reports;
-mod state;
 mod truncation;
 mod watches;
 mod wire;
 
-pub(super) use calls::WaitingDemotion;
-use fuse::FuseNodeId;
-pub(crate) use state::CallKind;
-pub(super) use state::{KernelSize, Sample, SizeEffect};
 pub(super) use watches::Watches;
 pub(super) use wire::Message;
-
-use super::cache::KernelCache;
-use super::table::CacheTable;
-
-impl CacheTable {
-    pub(super) fn size(&self, node: FuseNodeId) -> Option<&KernelSize> {
-        Some(&self.inodes.get(&node)?.attributes.as_ref()?.size)
-    }
-
-    /// Runs `work` on the state of `i_size`. Its second argument is the floor, above which no size may be given.
-    pub(super) fn with_size<T>(&mut self, node: FuseNodeId, work: impl FnOnce(&mut KernelSize, u64) -> T) -> Option<T> {
-        let cached = self.inodes.get_mut(&node)?.attributes.as_mut()?;
-        let before = cached.size.sample();
-        let result = work(&mut cached.size, self.watches.floor(node).unwrap_or(u64::MAX));
-        cached.size.check_invariants(node.0);
-        if cached.size.sample() != before {
-            cached.drop_kept_replies();
-        }
-        Some(result)
-    }
-
-    pub(super) fn is_open(&self, node: FuseNodeId) -> bool {
-        self.inodes.get(&node).is_some_and(|inode| inode.is_open())
-    }
-}
-
-impl KernelCache {
-    pub(super) fn with_size<T>(&self, node: FuseNodeId, work: impl FnOnce(&mut KernelSize, u64) -> T) -> Option<T> {
-        self.table.lock().with_size(node, work)
-    }
-
-    /// As [`KernelCache::with_size`], and wakes the tasks that may wait for the change.
-    pub(super) fn update_size(&self, node: FuseNodeId, change: impl FnOnce(&mut KernelSize, u64)) {
-        self.with_size(node, change);
-        self.changed.notify_waiters();
-    }
-
-    pub(super) fn size_matches(&self, node: FuseNodeId, condition: impl FnOnce(&KernelSize) -> bool) -> bool {
-        self.table.lock().size(node).is_some_and(condition)
-    }
-
-    /// Take this before the file's size is read.
-    pub(super) fn sample(&self, node: FuseNodeId) -> Sample {
-        self.table.lock().size(node).map(KernelSize::sample).unwrap_or_default()
-    }
-}

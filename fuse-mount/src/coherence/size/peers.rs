@@ -14,8 +14,8 @@ use futures_util::{FutureExt, StreamExt};
 use node::runtime::writer;
 
 use super::wire::{FILES_MAX, Message, decode_words, encode_words};
-use super::{CallKind, KernelSize, Sample};
 use crate::coherence::cache::{KernelCache, POLL};
+use crate::coherence::file::{CallKind, Sample, Task};
 use crate::coherence::timeouts::CALL_MAX;
 
 /// How many files are refreshed at once. Each can wait for a glock, and the probes of requests must still run.
@@ -31,19 +31,19 @@ impl KernelCache {
     /// `is_resumed`: this node has become a new incarnation. `has_lost_member`: a member has left or failed.
     pub(crate) fn on_epoch(self: &Arc<Self>, epoch: &Epoch, is_resumed: bool, has_lost_member: bool) {
         let is_member = |node| epoch.members.iter().any(|member| writer(*member) == node);
-        let (floors, is_refresh_due) = {
+        let exists = |session: Session| is_member(session.own) && is_member(session.peer);
+        let is_refresh_due = {
             let watches = &mut self.table.lock().watches;
             if is_resumed {
                 watches.restart();
             }
+            watches.keep_sessions(exists);
             watches.may_have_missed |= has_lost_member;
             // Before the recovery of a failed node, its files cannot be read.
-            let is_refresh_due = epoch.victims.is_empty() && std::mem::take(&mut watches.may_have_missed);
-            (watches.keep_sessions(|session| is_member(session.own) && is_member(session.peer)), is_refresh_due)
+            epoch.victims.is_empty() && std::mem::take(&mut watches.may_have_missed)
         };
-        for (node, session) in floors {
-            let cache = Arc::clone(self);
-            self.clock.spawn(async move { cache.lift(node, session, None).await });
+        if is_resumed || has_lost_member {
+            self.lift_floors(exists);
         }
         if is_resumed {
             self.list_watches();
@@ -55,6 +55,17 @@ impl KernelCache {
                 let nodes: Vec<_> = cache.table.lock().watches.own_after(0).collect();
                 futures_util::stream::iter(nodes).for_each_concurrent(REFRESHES_MAX, |node| cache.refresh(node)).await;
             });
+        }
+    }
+
+    /// Lifts the floors of the sessions that have ended.
+    fn lift_floors(self: &Arc<Self>, exists: impl Fn(Session) -> bool) {
+        let table = self.table.lock();
+        for node in table.select_files(|file| !file.truncating_peers().all(&exists)) {
+            for session in table.file(node).truncating_peers().filter(|session| !exists(*session)) {
+                let cache = Arc::clone(self);
+                self.clock.spawn(async move { cache.lift(node, session, None).await });
+            }
         }
     }
 
@@ -159,7 +170,7 @@ impl KernelCache {
     /// so the next announcement carries that.
     pub(in super::super) fn unwatch_evicted(self: &Arc<Self>, node: FuseNodeId) {
         let mut table = self.table.lock();
-        if table.watches.own(node).is_some() && !table.is_known(node) && !table.is_open(node) {
+        if table.watches.own(node).is_some() && !table.is_known(node) && !table.file(node).is_open() {
             table.watches.unwatch(node);
             let is_full = table.watches.fills_message();
             drop(table);
@@ -172,7 +183,7 @@ impl KernelCache {
     /// Ends the watch of a file that is closed. Returns whether it is open.
     fn keep_watch_if_open(self: &Arc<Self>, node: FuseNodeId) -> bool {
         let mut table = self.table.lock();
-        let is_open = table.is_open(node) && !table.watches.has_ended;
+        let is_open = table.file(node).is_open() && !table.watches.has_ended;
         if !is_open {
             table.watches.unwatch(node);
             drop(table);
@@ -199,24 +210,25 @@ impl KernelCache {
                 if !self.keep_watch_if_open(node) {
                     return call.reply(&[]);
                 }
-                self.with_size(node, |state, floor| state.grow(size, floor));
+                self.with_file(node, |file| file.grow(size));
                 async move { cache.raise(Requester::none(), node).await }.boxed()
             }
             Some(Message::Hold { file, waits }) => {
                 let node = FuseNodeId(file);
                 self.keep_watch_if_open(node);
-                self.table.lock().watches.add_hold(node, session, self.now() + CALL_MAX);
+                self.with_file(node, |file| file.add_hold(session, self.now() + CALL_MAX));
                 let reply = move |is_held| call.reply(if is_held { &[] } else { &[1] });
                 return self.clock.spawn(async move { cache.hold(node, session, waits).await }.map(reply));
             }
             Some(Message::Lower { file, size }) => {
                 let node = FuseNodeId(file);
-                self.table.lock().watches.set_floor(node, session, size);
-                self.update_size(node, |state, _| state.shrink(size));
+                self.update_file(node, |file| file.set_floor(session, size));
                 async move { cache.lower(node, size).await }.boxed()
             }
             Some(Message::Settle { file }) => {
-                async move { _ = cache.clock.timeout(CALL_MAX, cache.await_probes(FuseNodeId(file))).await }.boxed()
+                let node = FuseNodeId(file);
+                async move { _ = cache.clock.timeout(CALL_MAX, cache.await_end(node, Task::ApplyingProbe)).await }
+                    .boxed()
             }
             Some(Message::Moved { directory, parent, generation, name }) => {
                 async move { cache.follow_move(directory, (parent, generation), name).await }.boxed()
@@ -246,11 +258,8 @@ impl KernelCache {
     ) {
         let (has_grown, is_watched) = {
             let mut table = self.table.lock();
-            let grow = |state: &mut KernelSize, _| {
-                state.grow(size, u64::MAX);
-                size > state.high_since(before)
-            };
-            (table.with_size(node, grow) != Some(false), table.watches.own(node).is_some())
+            table.with_file(node, |file| file.size.grow(size));
+            (size > table.file(node).size.high_since(before), table.watches.own(node).is_some())
         };
         // After a FALLOCATE, the kernel zeroes the pages from its own size on. It ignores the end of a write without
         // the inode lock, which it considers an overwrite.

@@ -12,10 +12,10 @@ use fs_core::types::attr::{Attr, FileKind};
 use fuse::{Errno, FuseNodeId, Requester};
 use futures_util::FutureExt;
 
-use super::KernelSize;
 use super::watches::Watch;
 use crate::coherence::Coherence;
 use crate::coherence::cache::KernelCache;
+use crate::coherence::file::Task;
 use crate::coherence::kernel::Action;
 use crate::coherence::probes::unless_killed;
 
@@ -37,18 +37,18 @@ impl KernelCache {
         // The attribute barrier needs the kernel to apply its report.
         let is_refresh = self.running_probe(requester).is_some_and(|probe| probe.action == Action::Refresh);
         let mut table = self.table.lock();
-        let (is_open, has_readers) = (table.is_open(node), table.has_readers(node));
         let is_contended = table.is_contended(node, self.now());
-        let Some(cached) = table.inodes.get_mut(&node).and_then(|inode| inode.attributes.as_mut()) else { return true };
-        let has_size = cached.size.exact() == Some(attr.size_bytes);
-        let has_mtime = cached.mtime == attr.mtime || !has_readers || mutant!(DropPagesForMtime);
-        if is_refresh || cached.is_unreachable || mutant!(ResizeInReport) || !is_open || has_size && has_mtime {
+        let inode = table.inodes.get_mut(&node).map(Box::as_mut);
+        let Some((cached, file)) = inode.and_then(|it| Some((it.attributes.as_mut()?, &it.file))) else { return true };
+        let has_size = file.size.exact() == Some(attr.size_bytes);
+        let has_mtime = cached.mtime == attr.mtime || !file.has_readers() || mutant!(DropPagesForMtime);
+        if is_refresh || cached.is_unreachable || mutant!(ResizeInReport) || !file.is_open() || has_size && has_mtime {
             cached.mtime = attr.mtime;
             return true;
         }
         // A contended file's attributes get no timeout anyway.
         cached.discards = if has_size && !is_contended { (cached.discards + 1) % DISCARDS_MAX } else { 1 };
-        let is_apply_due = cached.discards == 0 && cached.size.probes == 0;
+        let is_apply_due = cached.discards == 0 && !file.runs(Task::ApplyingProbe);
         drop(table);
         if let Some(kernel) = self.kernel() {
             kernel.invalidate_attributes(node);
@@ -71,7 +71,7 @@ impl KernelCache {
         let (is_covered, is_demoting) = {
             let table = self.table.lock();
             let is_demoting = table.inodes.get(&node).is_some_and(|inode| inode.glock.demotions > 0);
-            (!table.is_open(node) || table.watches.is_announced(node), is_demoting)
+            (!table.file(node).is_open() || table.watches.is_announced(node), is_demoting)
         };
         if is_covered || !is_demoting && holds_glock() || mutant!(OpenWithoutWatch) {
             return Ok(());
@@ -87,7 +87,7 @@ impl KernelCache {
             self.probe(Requester::none(), node, Action::Read).await.ok();
             self.attribute_barrier(Requester::none(), node).await.ok();
         } else {
-            self.table.lock().with_size(node, |size, _| size.forget());
+            self.with_file(node, |file| file.size.forget());
         }
     }
 
@@ -114,13 +114,8 @@ impl Coherence {
             // Attributes keep their timeout only as long as no peer has had the glock exclusively.
             let has_timeout = table.inodes.get(&node).is_some_and(|inode| !inode.timeout.is_cleared());
             let is_known = has_timeout || table.watches.own(node) == Some(Watch::Current);
-            // Another node's kernel may already have the size of a truncation, which holds the glock.
-            let is_truncated =
-                table.watches.is_truncated_by_peer(node) || table.size(node).is_some_and(KernelSize::is_truncating);
-            (
-                is_known && !is_truncated && table.size(node).and_then(KernelSize::exact).is_some(),
-                table.watches.is_announced(node),
-            )
+            let file = table.file(node);
+            (is_known && !file.is_being_truncated() && file.size.exact().is_some(), table.watches.is_announced(node))
         };
         if !is_current {
             cache.read_and_report(requester, node, || self.fs.getattr(ino)).await?;
@@ -128,10 +123,7 @@ impl Coherence {
                 cache.table.lock().watches.note_current(node);
             }
         }
-        let mut table = cache.table.lock();
-        if table.has_one_open(node) {
-            table.with_size(node, |size, _| size.note_no_writer(false));
-        }
+        cache.with_file(node, |file| (file.opens() == 1).then(|| file.size.note_no_writer(false)));
         Ok(())
     }
 

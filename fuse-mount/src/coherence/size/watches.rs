@@ -1,4 +1,4 @@
-//! Records which nodes *watch* which files, and the floors of their truncations. A state machine without I/O.
+//! Records which nodes *watch* which files. A state machine without I/O.
 //!
 //! A node watches a file that it has open without holding its glock. It announces that to all members before it demotes
 //! the glock, or before an open without the glock returns. So the holder of the exclusive glock knows all nodes that
@@ -11,11 +11,10 @@ use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 
 use fs_core::glock::calls::Session;
-use fs_core::types::fast::{HashMap, HashSet};
+use fs_core::types::fast::HashSet;
 use fuse::FuseNodeId;
 
 use super::wire::FILES_MAX;
-use crate::coherence::timeouts::CacheTime;
 
 /// A peer with more watches counts as watching every file. No node caches that many inodes by default.
 const PEER_WATCHES_MAX: usize = 1 << 22;
@@ -28,35 +27,6 @@ pub(super) enum Watch {
     Announced,
     /// The size was also read afterwards.
     Current,
-}
-
-/// A peer's truncation, until that peer lifts it.
-#[derive(Debug, Clone, Copy)]
-struct Floor {
-    session: Session,
-    /// Once it is set, the kernel gets no larger size.
-    size: Option<u64>,
-    /// Until then, the request of a probe waits for `size`. A peer that takes longer is waiting for the glock.
-    holds_until: CacheTime,
-}
-
-/// This node's running truncation of a file.
-#[derive(Debug, Default)]
-pub(super) struct Truncation {
-    /// The peers that were asked to hold their inode lock, and those that have a floor.
-    pub(super) asked: Vec<Session>,
-    pub(super) lowered: Vec<Session>,
-    /// Whether all peers got their inode lock when it last waited without the glock.
-    pub(super) last_wait: Option<bool>,
-    /// Only the peers' replies to its result are missing.
-    pub(super) has_ended: bool,
-}
-
-impl Truncation {
-    pub(super) fn ask(&mut self, peers: &[Session]) {
-        self.asked.retain(|asked| !peers.contains(asked));
-        self.asked.extend(peers);
-    }
 }
 
 #[derive(Debug)]
@@ -81,8 +51,6 @@ pub(crate) struct Watches {
     pub(super) may_have_missed: bool,
     /// The mount is gone.
     pub(crate) has_ended: bool,
-    floors: HashMap<FuseNodeId, Vec<Floor>>,
-    pub(super) truncations: HashMap<FuseNodeId, Truncation>,
 }
 
 impl Watches {
@@ -159,13 +127,9 @@ impl Watches {
         peer.files.take_if(|files| files.len() > PEER_WATCHES_MAX);
     }
 
-    /// Forgets the watches of the sessions that have ended, and returns the floors of those.
-    pub(super) fn keep_sessions(&mut self, exists: impl Fn(Session) -> bool) -> Vec<(FuseNodeId, Session)> {
+    /// Forgets the watches of the sessions that have ended.
+    pub(super) fn keep_sessions(&mut self, exists: impl Fn(Session) -> bool) {
         self.peers.retain(|peer| exists(peer.session));
-        let floors = self.floors.iter().flat_map(|(node, floors)| floors.iter().map(|floor| (*node, floor.session)));
-        let mut ended: Vec<_> = floors.filter(|(_, session)| !exists(*session)).collect();
-        ended.sort_by_key(|(node, _)| *node);
-        ended
     }
 
     /// Whether [`Watches::watchers`] is complete.
@@ -177,70 +141,13 @@ impl Watches {
         let watches = |peer: &&Peer| peer.files.as_ref().is_none_or(|files| files.contains(&node.0));
         self.peers.iter().filter(watches).map(|peer| peer.session).collect()
     }
-
-    /// The watchers that have no floor for this node's running truncation.
-    pub(super) fn unlowered(&self, node: FuseNodeId) -> Vec<Session> {
-        let mut watchers = self.watchers(node);
-        watchers.retain(|watcher| !self.truncations.get(&node).is_some_and(|own| own.lowered.contains(watcher)));
-        watchers
-    }
-
-    fn floors(&self, node: FuseNodeId) -> impl Iterator<Item = &Floor> {
-        self.floors.get(&node).into_iter().flatten()
-    }
-
-    /// The lowest floor.
-    pub(crate) fn floor(&self, node: FuseNodeId) -> Option<u64> {
-        self.floors(node).filter_map(|floor| floor.size).min()
-    }
-
-    pub(super) fn is_truncated_by_peer(&self, node: FuseNodeId) -> bool {
-        self.floors.contains_key(&node)
-    }
-
-    /// Whether a peer waits for the inode lock to be held, and none for a lowering.
-    pub(super) fn is_hold_wanted(&self, node: FuseNodeId, now: CacheTime) -> bool {
-        self.floor(node).is_none() && self.floors(node).any(|floor| now < floor.holds_until)
-    }
-
-    /// A peer has one truncation of a file at a time, because that holds its inode lock.
-    pub(super) fn add_hold(&mut self, node: FuseNodeId, session: Session, holds_until: CacheTime) {
-        self.remove_floor(node, session);
-        self.floors.entry(node).or_default().push(Floor { session, size: None, holds_until });
-    }
-
-    /// Returns false if the peer has lifted its hold.
-    pub(super) fn renew_hold(&mut self, node: FuseNodeId, session: Session, until: CacheTime) -> bool {
-        let floor = self.floors.get_mut(&node).into_iter().flatten().find(|floor| floor.session == session);
-        floor.map(|floor| floor.holds_until = until).is_some()
-    }
-
-    pub(super) fn set_floor(&mut self, node: FuseNodeId, session: Session, size: u64) {
-        self.remove_floor(node, session);
-        self.floors.entry(node).or_default().push(Floor { session, size: Some(size), holds_until: CacheTime::ZERO });
-    }
-
-    pub(super) fn remove_floor(&mut self, node: FuseNodeId, session: Session) {
-        if let Some(floors) = self.floors.get_mut(&node) {
-            floors.retain(|floor| floor.session != session);
-            if floors.is_empty() {
-                self.floors.remove(&node);
-            }
-        }
-    }
 }
 
 #[cfg(test)]
 mod tests {
-    use fs_core::format::log::Writer;
-
     use super::*;
 
     const FILE: FuseNodeId = FuseNodeId(7);
-
-    fn session(slot: u32) -> Session {
-        Session { own: Writer { slot: 0, generation: 1 }, peer: Writer { slot, generation: 1 } }
-    }
 
     #[test]
     fn a_watch_that_was_renewed_during_its_announcement_is_announced_again() {
@@ -254,18 +161,5 @@ mod tests {
         let second = watches.take_unsent();
         watches.note_sent(&second);
         assert!(second == [(7, true)] && watches.is_announced(FILE));
-    }
-
-    #[test]
-    fn a_hold_ends_at_any_floor_and_at_its_time() {
-        let (mut watches, second) = (Watches::default(), CacheTime::from_secs(1));
-        watches.add_hold(FILE, session(1), second);
-        watches.add_hold(FILE, session(2), second);
-        assert!(watches.is_hold_wanted(FILE, CacheTime::ZERO) && !watches.is_hold_wanted(FILE, second));
-        watches.set_floor(FILE, session(1), 100);
-        assert_eq!((watches.floor(FILE), watches.is_hold_wanted(FILE, CacheTime::ZERO)), (Some(100), false));
-        assert_eq!(watches.keep_sessions(|it| it != session(1)), [(FILE, session(1))]);
-        watches.remove_floor(FILE, session(1));
-        assert!(watches.is_hold_wanted(FILE, CacheTime::ZERO) && !watches.renew_hold(FILE, session(1), second));
     }
 }

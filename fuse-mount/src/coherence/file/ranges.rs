@@ -8,17 +8,17 @@ pub(crate) const ALL: Range<u64> = 0..i64::MAX.unsigned_abs();
 const RANGES_MAX: usize = 256;
 
 /// Widens `range` to page boundaries.
-pub(super) fn pages_of(range: &Range<u64>) -> Range<u64> {
+pub(crate) fn pages_of(range: &Range<u64>) -> Range<u64> {
     let page_bytes = rustix::param::page_size() as u64;
     range.start - range.start % page_bytes..range.end.min(ALL.end).next_multiple_of(page_bytes).min(ALL.end)
 }
 
 /// Narrows `range` to page boundaries. The result is empty if it contains no whole page.
-pub(super) fn whole_pages_of(range: &Range<u64>) -> Range<u64> {
+pub(crate) fn whole_pages_of(range: &Range<u64>) -> Range<u64> {
     pages_of(&(range.start..range.start)).end..pages_of(&(range.end..range.end)).start
 }
 
-pub(super) fn overlap(one: &Range<u64>, other: &Range<u64>) -> bool {
+pub(crate) fn overlap(one: &Range<u64>, other: &Range<u64>) -> bool {
     one.start.max(other.start) < one.end.min(other.end)
 }
 
@@ -27,21 +27,21 @@ pub(super) fn overlap(one: &Range<u64>, other: &Range<u64>) -> bool {
 pub(super) struct RangeSuperset(Vec<Range<u64>>);
 
 impl RangeSuperset {
-    pub(super) const fn is_empty(&self) -> bool {
+    pub(crate) const fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    pub(super) fn overlaps(&self, range: &Range<u64>) -> bool {
+    pub(crate) fn overlaps(&self, range: &Range<u64>) -> bool {
         self.0.iter().any(|other| overlap(other, range))
     }
 
     /// The parts that lie within `range`.
-    pub(super) fn within(&self, range: &Range<u64>) -> impl Iterator<Item = Range<u64>> {
+    pub(crate) fn within(&self, range: &Range<u64>) -> impl Iterator<Item = Range<u64>> {
         let parts = self.0.iter().map(|part| part.start.max(range.start)..part.end.min(range.end));
         parts.filter(|part| !part.is_empty())
     }
 
-    pub(super) fn insert(&mut self, mut range: Range<u64>) {
+    pub(crate) fn insert(&mut self, mut range: Range<u64>) {
         self.0.retain(|other| {
             let touches = other.start <= range.end && range.start <= other.end;
             if touches {
@@ -58,7 +58,7 @@ impl RangeSuperset {
         }
     }
 
-    pub(super) fn remove(&mut self, range: &Range<u64>) {
+    pub(crate) fn remove(&mut self, range: &Range<u64>) {
         if !self.overlaps(range) {
             return;
         }

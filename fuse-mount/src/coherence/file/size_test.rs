@@ -3,17 +3,23 @@ use super::*;
 const NO_FLOOR: u64 = u64::MAX;
 const SPLIT: CallKind = CallKind::Append { may_continue: true };
 
+fn instantiated(bytes: u64) -> KernelSize {
+    let mut size = KernelSize::default();
+    size.instantiate(bytes);
+    size
+}
+
 fn append(size: &mut KernelSize, thread: u32, kind: CallKind, len: u64) {
     let end = size.high() + len;
     size.begin(thread, kind);
     size.resize(end - len, end);
-    size.grow(end, NO_FLOOR);
+    size.grow(end);
     size.reply(Some(SizeEffect::AtLeast(end)));
 }
 
 #[test]
 fn a_write_counts_as_applied_only_after_its_call() {
-    let mut size = KernelSize::new(10);
+    let mut size = instantiated(10);
     append(&mut size, 1, SPLIT, 300);
     append(&mut size, 1, SPLIT, 300);
     assert_eq!((size.low(), size.exact(), size.exact_after_writes()), (10, None, Some(610)));
@@ -25,7 +31,7 @@ fn a_write_counts_as_applied_only_after_its_call() {
 
 #[test]
 fn the_last_part_of_an_append_releases_the_glock() {
-    let mut size = KernelSize::new(0);
+    let mut size = instantiated(0);
     append(&mut size, 1, SPLIT, 300);
     size.begin(1, CallKind::Append { may_continue: false });
     assert!(size.keeps_glock());
@@ -35,9 +41,9 @@ fn the_last_part_of_an_append_releases_the_glock() {
 
 #[test]
 fn a_late_size_is_no_truncation_and_an_outdated_one_is_not_used() {
-    let mut size = KernelSize::new(10);
+    let mut size = instantiated(10);
     let early = size.sample();
-    size.grow(30, NO_FLOOR);
+    size.grow(30);
     assert!(size.observe(early, 20, NO_FLOOR) && !size.has_excess());
     let before = size.sample();
     assert!(size.observe(before, 5, NO_FLOOR) && size.has_excess());
@@ -48,10 +54,10 @@ fn a_late_size_is_no_truncation_and_an_outdated_one_is_not_used() {
 
 #[test]
 fn a_raise_does_not_count_beside_a_reply_that_can_undo_it() {
-    let mut size = KernelSize::new(10);
+    let mut size = instantiated(10);
     size.begin(1, CallKind::Replace);
     size.reply(Some(SizeEffect::Exactly(10)));
-    size.grow(20, NO_FLOOR);
+    size.grow(20);
     size.note_raised(size.sample(), 20);
     assert_eq!((size.low(), size.replacement()), (10, Some(10)));
     size.note_unlocked_after(size.last_request());
@@ -61,7 +67,7 @@ fn a_raise_does_not_count_beside_a_reply_that_can_undo_it() {
 
 #[test]
 fn a_write_that_is_applied_after_a_truncation_leaves_an_excess() {
-    let mut size = KernelSize::new(0);
+    let mut size = instantiated(0);
     append(&mut size, 1, SPLIT, 300);
     assert!(size.observe(size.sample(), 0, NO_FLOOR) && size.confirm(size.sample(), 0));
     size.note_no_writer(true);
@@ -70,8 +76,8 @@ fn a_write_that_is_applied_after_a_truncation_leaves_an_excess() {
 
 #[test]
 fn only_an_offset_that_the_kernel_cannot_have_chosen_is_a_position() {
-    let mut size = KernelSize::new(8);
-    size.grow(50, NO_FLOOR);
+    let mut size = instantiated(8);
+    size.grow(50);
     size.note_raised(size.sample(), 50);
     assert!(size.is_append(8) && size.is_append(50) && !size.is_append(0));
     // The first part of a call, for which the kernel had read the size before the raise.
@@ -80,4 +86,16 @@ fn only_an_offset_that_the_kernel_cannot_have_chosen_is_a_position() {
     assert!(size.is_append(20) && !size.is_append(8));
     size.shrink(0);
     assert!(size.is_append(0));
+}
+
+#[test]
+fn no_probe_confirms_a_size_that_a_late_reply_raises_beyond_the_file() {
+    let mut size = instantiated(20);
+    size.begin(1, CallKind::Probe);
+    size.reply(Some(SizeEffect::Exactly(20)));
+    size.shrink(10);
+    let before_reply = size.sample();
+    assert!(!size.confirm(before_reply, 10));
+    size.note_no_writer(true);
+    assert!(!size.confirm(before_reply, 10) && size.has_excess());
 }

@@ -1,8 +1,11 @@
-//! Tracks the bounds of one file's `i_size`, and the system call that holds its inode lock. A state machine without
-//! I/O.
+//! Tracks the bounds of one file's `i_size`, and the system call that holds its inode lock.
 //!
 //! The kernel applies a reply in the caller's thread, at an unknown time. The daemon learns that a call has ended from
 //! the next request of its thread, or from any request that needs the inode lock.
+
+/// Limits the stores that wait for a page, each on a thread. An append that keeps the glock (`SPLIT_APPEND_MIN_BYTES`)
+/// leaves a page within this many calls, so the limit never makes it wait for a peer's READ.
+const STORES_MAX: u32 = 32;
 
 /// A request that the kernel sends with the inode lock held exclusively.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -61,7 +64,7 @@ struct Call {
     keeps_glock: bool,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct KernelSize {
     /// `i_size` is at least this, whichever replies in flight the kernel applies.
     low: u64,
@@ -78,46 +81,16 @@ pub(crate) struct KernelSize {
     call: Option<Box<Call>>,
     requests: u64,
     /// The stores that are in the kernel, and those of them that wait for a page.
-    pub(super) stores: u32,
-    pub(super) blocked_stores: u32,
-    /// Cached pages end here although the file does not, so `i_size` must not grow before they are invalidated.
-    pub(super) cut: Option<u64>,
-    /// The running probes of `Action::Apply`.
-    pub(super) probes: u32,
-    /// The request of one waits for a peer's floor.
-    pub(super) is_held: bool,
-    /// A probe of `KernelCache::lower_by_report` is running.
-    pub(super) is_reporting: bool,
-    /// This node's ended truncations whose probes may still be running on peers.
-    pub(super) unsettled: u32,
-    /// The writes with `O_DIRECT` that are being served. An asynchronous one holds no inode lock.
-    pub direct_writes: u32,
-    /// The demotions that wait for the end of a call, or have just seen it.
-    pub(super) demotions: u32,
+    stores: u32,
+    blocked_stores: u32,
 }
 
 impl KernelSize {
-    /// The state of an inode that the kernel instantiates with `size`.
-    pub(crate) const fn new(size: u64) -> Self {
-        Self {
-            low: size,
-            high: size,
-            has_excess: false,
-            shrinks: 0,
-            settled: size,
-            write_end: size,
-            call: None,
-            requests: 0,
-            stores: 0,
-            blocked_stores: 0,
-            cut: None,
-            probes: 0,
-            is_held: false,
-            is_reporting: false,
-            unsettled: 0,
-            direct_writes: 0,
-            demotions: 0,
-        }
+    /// Records that the kernel instantiates the inode with `size`.
+    pub(crate) fn instantiate(&mut self, size: u64) {
+        (self.low, self.high, self.settled, self.write_end) = (size, size, size, size);
+        (self.has_excess, self.call) = (false, None);
+        self.shrinks += 1;
     }
 
     pub(super) fn check_invariants(&self, inode: u64) {
@@ -126,6 +99,7 @@ impl KernelSize {
             self.replacement().is_none_or(|size| self.low <= size),
             "inode {inode} counts on a size that a reply in flight will lower"
         );
+        invariant!(self.blocked_stores <= self.stores, "inode {inode} has a blocked store that has ended");
     }
 
     pub(crate) const fn sample(&self) -> Sample {
@@ -166,8 +140,8 @@ impl KernelSize {
     }
 
     /// Records that the file has at least `size`.
-    pub(crate) fn grow(&mut self, size: u64, floor: u64) {
-        self.high = self.high.max(size.min(floor));
+    pub(crate) fn grow(&mut self, size: u64) {
+        self.high = self.high.max(size);
     }
 
     /// Records that the file has at most `size`, or is about to.
@@ -182,15 +156,14 @@ impl KernelSize {
         (self.low, self.settled, self.has_excess) = (0, 0, true);
     }
 
-    /// Records a `size` that was read after `sample`. Returns false if a truncation may have outdated it.
-    pub(crate) fn observe(&mut self, sample: Sample, size: u64, floor: u64) -> bool {
+    pub(super) fn observe(&mut self, sample: Sample, size: u64, floor: u64) -> bool {
         if sample.shrinks != self.shrinks {
             return false;
         }
         if size < sample.high {
             self.shrink(size)
         } else {
-            self.grow(size, floor)
+            self.grow(size.min(floor))
         }
         true
     }
@@ -214,18 +187,54 @@ impl KernelSize {
         self.stores > self.blocked_stores
     }
 
+    pub(crate) const fn needs_raise(&self) -> bool {
+        self.low < self.high
+    }
+
+    pub(crate) fn would_undo_raise(&self) -> bool {
+        self.replacement().is_some_and(|size| size < self.high)
+    }
+
+    pub(super) const fn has_room_for_store(&self) -> bool {
+        self.stores < STORES_MAX
+    }
+
+    /// Begins a store, if one is needed, and returns its target.
+    pub(crate) fn begin_store(&mut self) -> Option<(Sample, u64)> {
+        self.stores += u32::from(self.needs_raise());
+        self.needs_raise().then(|| (self.sample(), self.high))
+    }
+
+    /// Records that a store seems to have raised `i_size`, and to wait for a page.
+    pub(crate) const fn block_store(&mut self) {
+        self.blocked_stores += 1;
+    }
+
     /// Ends a store that began at `sample`. If it only seemed blocked, it may have undone a truncation since.
     pub(crate) const fn end_store(&mut self, sample: Sample, was_blocked: bool) {
-        self.stores = self.stores.saturating_sub(1);
+        self.stores -= 1;
         if was_blocked {
-            self.blocked_stores = self.blocked_stores.saturating_sub(1);
-            self.has_excess |= sample.shrinks != self.shrinks;
+            self.blocked_stores -= 1;
+            if sample.shrinks != self.shrinks {
+                self.note_excess();
+            }
         }
+    }
+
+    /// Records that `i_size` may have just got too large. A probe that is running may have read it before.
+    const fn note_excess(&mut self) {
+        self.has_excess = true;
+        self.shrinks += 1;
+    }
+
+    /// The largest `i_size` that can follow the one that a probe has `found`, without a further reply.
+    pub(crate) fn after_reply(&self, found: u64) -> u64 {
+        found.max(self.replacement().unwrap_or(0))
     }
 
     /// Records that a probe after `sample` has found `size` in the kernel. Returns whether that is not in excess.
     pub(crate) fn confirm(&mut self, sample: Sample, size: u64) -> bool {
-        let fits = sample.shrinks == self.shrinks && size <= self.high;
+        let fits = sample.shrinks == self.shrinks && self.after_reply(size) <= self.high;
         if fits {
             self.has_excess = false;
             self.note_raised(sample, size);
@@ -276,10 +285,6 @@ impl KernelSize {
         self.call.as_ref().is_some_and(|call| call.keeps_glock)
     }
 
-    pub(crate) const fn has_waiting_demotion(&self) -> bool {
-        self.demotions > 0
-    }
-
     pub(crate) fn release_glock(&mut self) {
         if let Some(call) = &mut self.call {
             call.keeps_glock = false;
@@ -309,7 +314,7 @@ impl KernelSize {
     }
 
     /// Records that the running request is about to change the size from `old` to `new`, under the glock.
-    pub(crate) fn resize(&mut self, old: u64, new: u64) {
+    pub(super) fn resize(&mut self, old: u64, new: u64) {
         if new < old || old < self.high {
             self.shrink(old.min(new));
         }
@@ -322,11 +327,9 @@ impl KernelSize {
         }
     }
 
-    /// Records the `size` that the running SETATTR or LINK has read. Its reply must carry [`KernelSize::high`].
-    pub(crate) fn observe_in_call(&mut self, size: u64, floor: u64) {
-        if let Some(sample) = self.call.as_ref().map(|call| call.sample) {
-            self.observe(sample, size, floor);
-        }
+    /// The state at the last request, change or reply of the running call.
+    pub(crate) fn sample_of_call(&self) -> Option<Sample> {
+        self.call.as_ref().map(|call| call.sample)
     }
 
     /// Records a reply. `effect` is `None` if the request has failed, or if the kernel may not apply it.
@@ -382,7 +385,9 @@ impl KernelSize {
         let Some(call) = self.call.take_if(|call| call.requests == 0 && has_ended(call)) else { return };
         let Some(effect @ (SizeEffect::AtLeast(size) | SizeEffect::Exactly(size))) = call.effect else { return };
         if call.sample.shrinks != self.shrinks || size > self.high {
-            self.has_excess |= size > self.high;
+            if size > self.high {
+                self.note_excess();
+            }
             return;
         }
         self.low = self.low.max(size);
@@ -391,5 +396,5 @@ impl KernelSize {
 }
 
 #[cfg(test)]
-#[path = "state_test.rs"]
+#[path = "size_test.rs"]
 mod tests;
