@@ -2,7 +2,7 @@
 //! shell completions.
 
 use std::fs;
-use std::io;
+use std::io::{self, Write};
 use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -86,27 +86,28 @@ impl Layout {
     }
 }
 
+/// A reader that closes the output must not leave half an installation, so errors of the output are ignored.
 fn install(args: &Install) -> Result<()> {
     let layout = Layout::new(args)?;
     let program = layout.written(&layout.program);
     copy_program(&program)?;
-    println!("{}", program.display());
+    _ = writeln!(io::stdout(), "{}", program.display());
     for link in layout.links() {
         if !is_ours(&link, &layout)? {
             bail!("{} already exists and does not belong to lunfs; move or remove it first", link.display());
         }
         replace(&link, |new| symlink(&layout.program, new))?;
-        println!("{} -> {}", link.display(), layout.program.display());
+        _ = writeln!(io::stdout(), "{} -> {}", link.display(), layout.program.display());
     }
     for (path, content) in layout.generated() {
         replace(&path, |new| fs::write(new, &content))?;
-        println!("{}", path.display());
+        _ = writeln!(io::stdout(), "{}", path.display());
     }
     replace(&layout.generator(), |new| {
         fs::write(new, crate::systemd::script(&layout.program))?;
         fs::set_permissions(new, fs::Permissions::from_mode(0o755))
     })?;
-    println!("{}", layout.generator().display());
+    _ = writeln!(io::stdout(), "{}", layout.generator().display());
     Ok(())
 }
 
@@ -116,7 +117,7 @@ fn uninstall(args: &Install) -> Result<()> {
     let files = layout.generated().into_iter().map(|(path, _)| path);
     for path in ours.into_iter().chain(files).chain([layout.generator(), layout.written(&layout.program)]) {
         match fs::remove_file(&path) {
-            Ok(()) => println!("removed {}", path.display()),
+            Ok(()) => _ = writeln!(io::stdout(), "removed {}", path.display()),
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             Err(error) => return Err(error).with_context(|| format!("cannot remove {}", path.display())),
         }

@@ -44,6 +44,14 @@ fn umount_reports_a_mount_in_another_namespace() {
 }
 
 #[test]
+fn install_completes_although_its_output_cannot_be_written() {
+    let _watchdog = needs();
+    let scratch = Scratch::new("install-output");
+    let script = r#""$lunfs" install --prefix "$here/prefix" >/dev/full; test -L /usr/sbin/fsck.lunfs"#;
+    in_a_copy_of_the_system(&scratch, script).ok();
+}
+
+#[test]
 fn install_does_not_overwrite_a_foreign_file() {
     let _watchdog = needs();
     let scratch = Scratch::new("install-foreign");
