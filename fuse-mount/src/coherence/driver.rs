@@ -78,18 +78,16 @@ impl KernelCache {
         self.wait_while(node, |file| file.runs(task)).await;
     }
 
-    /// Waits while `condition` holds, but at most for `limit`. Returns whether it has waited.
+    /// Waits while `condition` holds, but at most for `limit`.
     pub(super) async fn yield_while(
         &self,
         node: FuseNodeId,
         (limit, reason): (Duration, &str),
         condition: impl Fn(&File) -> bool,
-    ) -> bool {
-        let must_wait = self.file(node, &condition);
-        if must_wait {
+    ) {
+        if self.file(node, &condition) {
             tracing::debug!(inode = node.0, reason, "request yields");
             self.clock.timeout(limit, self.wait_while(node, condition)).await;
         }
-        must_wait
     }
 }

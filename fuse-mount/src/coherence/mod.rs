@@ -7,11 +7,11 @@
 //!    dentry or reads a page, so they bound all caches except mappings, which the daemon or its guardian invalidates.
 //! 3. A glock demotion never waits for a kernel lock that a request may hold while it waits for a peer.
 //!
-//! `dentries`, `attributes` and `file` each define the state of their caches, and keep its fields private. `file` is the
-//! state machine of a file's size and pages, which `size` and `pages` drive through `driver`. The `table` composes those
-//! states, for the mount and for each inode, and `cache` holds it under one mutex. A folder adds its waits and calls
-//! into the kernel to [`KernelCache`], and the entry points for handlers to [`Coherence`]. The other files span the
-//! caches:
+//! `dentries`, `attributes` and `file` each define the state of their caches, and keep its fields private. `file` is
+//! the state machine of a file's size and pages, which `size` and `pages` drive through `driver`. The `table` composes
+//! those states, for the mount and for each inode, and `cache` holds it under one mutex. A folder adds its waits and
+//! calls into the kernel to [`KernelCache`], and the entry points for handlers to [`Coherence`]. The other files span
+//! the caches:
 //!
 //! | Concern | Module |
 //! | --- | --- |

@@ -107,8 +107,8 @@ impl KernelCache {
             };
             {
                 let mut progress = barrier.progress.lock();
-                let (has_size, is_replacing) =
-                    self.with_file(node, |file| (file.size.confirm(sample, found.size), file.size.is_replacing()));
+                let (has_size, is_replacing) = self
+                    .with_file(node, |file| (file.confirm_size(sample, found.size, None), file.size.is_replacing()));
                 // A probe through an idmapped mount sees a different owner, so an equal ctime is accepted instead.
                 let has_access = reported.is_some_and(|reported| {
                     reported.permissions == found.permissions

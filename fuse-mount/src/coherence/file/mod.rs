@@ -44,7 +44,7 @@ pub(super) const FOLIO_MAX_BYTES: u64 = 2 << 20;
 pub(super) enum Task {
     /// Parks new READs.
     Invalidation,
-    /// Has the kernel invalidate pages right now. A GETATTR waits for it, so that readers wait without holding a page.
+    /// Works through the pages to invalidate. A GETATTR waits for it, so that readers wait without holding a page.
     Invalidator,
     /// A background invalidation that must end before the kernel learns the file's size.
     StaleTail,
@@ -64,7 +64,7 @@ pub(super) enum Task {
     Unsettled,
     /// A write with `O_DIRECT`. An asynchronous one holds no inode lock.
     DirectWrite,
-    /// A demotion that waits for the end of a call, or has just seen it.
+    /// A demotion that waits for the end of a call, or has just seen it. Keep it last: it sizes `Usage::tasks`.
     Demotion,
 }
 
@@ -194,9 +194,9 @@ impl File {
         );
     }
 
-    /// Whether the file has no state beyond its size.
+    /// Whether the record may be dropped once the kernel has evicted the inode.
     pub(super) const fn is_unused(&self) -> bool {
-        self.usage.0.is_none()
+        self.usage.0.is_none() && !self.size.has_stores()
     }
 
     pub(super) fn begin(&mut self, task: Task) {
@@ -232,6 +232,13 @@ impl File {
     pub(super) fn open(&mut self, thread: u32) {
         self.usage.opens += 1;
         self.size.note_new_call(thread);
+    }
+
+    /// Called before the reply to an OPEN. Without another description, no write can be in progress.
+    pub(super) fn end_open(&mut self) {
+        if self.usage.opens == 1 {
+            self.size.note_no_writer(false);
+        }
     }
 
     /// Counts an open description as a writer. Returns false if pages must be invalidated first: read-only ones, or
@@ -276,6 +283,7 @@ impl File {
         self.is_always_open || self.usage.opens > 0
     }
 
+    /// Whether a description can read. Each writer that can be mapped is one.
     pub(super) fn has_readers(&self) -> bool {
         self.is_always_open || self.usage.opens + self.usage.mappers > self.usage.writers
     }

@@ -28,6 +28,10 @@ impl File {
         self.is_writable() && self.has_mappers()
     }
 
+    pub(crate) fn may_be_dirty_in(&self, range: &Range<u64>) -> bool {
+        self.may_be_dirty() && self.has_cached(range)
+    }
+
     /// Whether a mapping may have pages, or is about to get some.
     pub(crate) fn may_be_mapped(&self) -> bool {
         self.has_mappers() && (self.has_pages() || self.is_reading())

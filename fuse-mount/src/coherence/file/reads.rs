@@ -8,7 +8,7 @@
 use std::ops::Range;
 use std::task::{Poll, Waker};
 
-use super::ranges::overlap;
+use super::ranges::{ALL, overlap};
 use super::{File, Task};
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -93,7 +93,7 @@ impl File {
 
     /// Admits all parked READs, unless [`File::blocks_reads`]. Returns whether it has admitted one.
     pub(crate) fn admit_unless_blocked(&mut self, is_frozen: bool) -> bool {
-        !self.blocks_reads(is_frozen) && self.admit(&(0..u64::MAX), is_frozen)
+        !self.blocks_reads(is_frozen) && self.admit(&ALL, is_frozen)
     }
 
     /// Admits the parked READs that overlap `range` and are not withheld. Returns whether there were any.
@@ -161,7 +161,7 @@ impl File {
     }
 
     pub(crate) fn is_reading(&self) -> bool {
-        self.is_reading_in(&(0..u64::MAX))
+        self.is_reading_in(&ALL)
     }
 
     /// Whether a READ has pages locked. In any state it can depend on the glock: a parked one through the write that

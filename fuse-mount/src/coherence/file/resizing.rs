@@ -65,6 +65,20 @@ impl File {
         self.size.observe(sample, size, self.floor())
     }
 
+    /// The same for the size that the running SETATTR or LINK has read.
+    pub(crate) fn observe_in_call(&mut self, size: u64) {
+        self.size.observe_in_call(size, self.floor());
+    }
+
+    /// Records that a probe after `sample` has `found` this `i_size`. Returns whether that is not in excess, or at most
+    /// `end`.
+    pub(crate) fn confirm_size(&mut self, sample: Sample, found: u64, end: Option<u64>) -> bool {
+        // A reply in flight can still raise it. Beside a READ, its thread may be past that, and wait for a page.
+        let latest = self.size.replacement().filter(|size| *size > self.size.high() && !self.has_reads());
+        let size = found.max(latest.unwrap_or(0));
+        self.size.confirm(sample, size) || Some(size) <= end
+    }
+
     /// Whether the kernel may act on an `i_size` that is too large. Only open files use it, and OPEN has a barrier.
     pub(crate) fn uses_excess(&self) -> bool {
         self.is_open() && self.size.has_excess()

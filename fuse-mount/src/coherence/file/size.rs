@@ -45,6 +45,7 @@ pub(crate) enum SizeEffect {
 pub(crate) struct Sample {
     high: u64,
     shrinks: u64,
+    excesses: u32,
 }
 
 /// The last system call that has sent a request under the inode lock, until it is known to have ended.
@@ -74,6 +75,8 @@ pub(crate) struct KernelSize {
     has_excess: bool,
     /// Counts the events after which a size that was read earlier may be too large.
     shrinks: u64,
+    /// Counts those after which an `i_size` that a probe has read earlier may be too small.
+    excesses: u32,
     /// No holder of the inode lock has read a smaller `i_size`.
     settled: u64,
     /// Where the kernel would continue the last append.
@@ -103,7 +106,7 @@ impl KernelSize {
     }
 
     pub(crate) const fn sample(&self) -> Sample {
-        Sample { high: self.high, shrinks: self.shrinks }
+        Sample { high: self.high, shrinks: self.shrinks, excesses: self.excesses }
     }
 
     pub(crate) const fn low(&self) -> u64 {
@@ -195,6 +198,10 @@ impl KernelSize {
         self.replacement().is_some_and(|size| size < self.high)
     }
 
+    pub(super) const fn has_stores(&self) -> bool {
+        self.stores > 0
+    }
+
     pub(super) const fn has_room_for_store(&self) -> bool {
         self.stores < STORES_MAX
     }
@@ -223,18 +230,13 @@ impl KernelSize {
 
     /// Records that `i_size` may have just got too large. A probe that is running may have read it before.
     const fn note_excess(&mut self) {
-        self.has_excess = true;
-        self.shrinks += 1;
-    }
-
-    /// The largest `i_size` that can follow the one that a probe has `found`, without a further reply.
-    pub(crate) fn after_reply(&self, found: u64) -> u64 {
-        found.max(self.replacement().unwrap_or(0))
+        (self.has_excess, self.excesses) = (true, self.excesses.wrapping_add(1));
     }
 
     /// Records that a probe after `sample` has found `size` in the kernel. Returns whether that is not in excess.
-    pub(crate) fn confirm(&mut self, sample: Sample, size: u64) -> bool {
-        let fits = sample.shrinks == self.shrinks && self.after_reply(size) <= self.high;
+    pub(super) fn confirm(&mut self, sample: Sample, size: u64) -> bool {
+        let is_current = (sample.shrinks, sample.excesses) == (self.shrinks, self.excesses);
+        let fits = is_current && size <= self.high;
         if fits {
             self.has_excess = false;
             self.note_raised(sample, size);
@@ -327,9 +329,11 @@ impl KernelSize {
         }
     }
 
-    /// The state at the last request, change or reply of the running call.
-    pub(crate) fn sample_of_call(&self) -> Option<Sample> {
-        self.call.as_ref().map(|call| call.sample)
+    /// Records the `size` that the running SETATTR or LINK has read. Its reply must carry [`KernelSize::high`].
+    pub(super) fn observe_in_call(&mut self, size: u64, floor: u64) {
+        if let Some(sample) = self.call.as_ref().map(|call| call.sample) {
+            self.observe(sample, size, floor);
+        }
     }
 
     /// Records a reply. `effect` is `None` if the request has failed, or if the kernel may not apply it.
@@ -391,7 +395,7 @@ impl KernelSize {
             return;
         }
         self.low = self.low.max(size);
-        self.has_excess &= effect != SizeEffect::Exactly(size);
+        self.has_excess &= effect != SizeEffect::Exactly(size) || call.sample.excesses != self.excesses;
     }
 }
 

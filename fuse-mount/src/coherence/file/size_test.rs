@@ -89,13 +89,15 @@ fn only_an_offset_that_the_kernel_cannot_have_chosen_is_a_position() {
 }
 
 #[test]
-fn no_probe_confirms_a_size_that_a_late_reply_raises_beyond_the_file() {
-    let mut size = instantiated(20);
-    size.begin(1, CallKind::Probe);
-    size.reply(Some(SizeEffect::Exactly(20)));
-    size.shrink(10);
-    let before_reply = size.sample();
-    assert!(!size.confirm(before_reply, 10));
-    size.note_no_writer(true);
-    assert!(!size.confirm(before_reply, 10) && size.has_excess());
+fn the_end_of_a_blocked_store_does_not_outdate_the_size_of_a_running_call() {
+    let mut size = instantiated(10);
+    size.grow(20);
+    let (sample, _) = size.begin_store().unwrap();
+    size.block_store();
+    size.shrink(0);
+    size.begin(1, CallKind::Truncate);
+    size.resize(0, 50);
+    size.end_store(sample, true);
+    size.observe_in_call(50, NO_FLOOR);
+    assert!(size.high() == 50 && size.has_excess());
 }

@@ -114,3 +114,36 @@ fn a_truncation_waits_for_its_peers_and_for_raises() {
     file.size.end_store(sample, false);
     assert!(!file.resize(20, 0, false) && file.resize(20, 0, true) && file.is_freeing_blocks());
 }
+
+#[test]
+fn a_store_keeps_the_record_of_an_evicted_file() {
+    let mut file = File::default();
+    file.grow(20);
+    let (sample, _) = file.size.begin_store().unwrap();
+    file.evict();
+    assert!(!file.is_unused());
+    file.size.end_store(sample, false);
+    assert!(file.is_unused());
+}
+
+#[test]
+fn no_probe_confirms_a_size_that_a_late_reply_raises_beyond_the_file() {
+    let mut file = open_file(20);
+    file.size.begin(1, CallKind::Probe);
+    file.size.reply(Some(SizeEffect::Exactly(20)));
+    file.size.shrink(10);
+    let before_reply = file.size.sample();
+    assert!(!file.confirm_size(before_reply, 10, Some(10)));
+    file.size.note_no_writer(true);
+    assert!(!file.confirm_size(before_reply, 10, None) && file.uses_excess());
+}
+
+#[test]
+fn a_read_does_not_wait_for_a_call_that_may_be_waiting_for_its_page() {
+    let mut file = open_file(20);
+    file.size.begin(1, CallKind::Probe);
+    file.size.reply(Some(SizeEffect::Exactly(20)));
+    file.size.shrink(10);
+    file.begin_read(0..20, 2, false).unwrap();
+    assert!(file.confirm_size(file.size.sample(), 10, Some(10)));
+}

@@ -76,7 +76,7 @@ impl File {
         size..filled.map_or(pages_of(&(size..size)).end, |part| part.end)
     }
 
-    /// The part of a `write` that a writeback can zero: beyond the kernel's `size`, in a folio that a mapping can dirty.
+    /// The part of a `write` that a writeback can zero: beyond `i_size`, in a folio that a mapping can dirty.
     pub(crate) fn cached_beyond(&mut self, size: u64, write: &Range<u64>) -> Option<Range<u64>> {
         let (rest, page) = (self.rest_of_folio(size), pages_of(&(size..size)));
         let part = rest.start.max(write.start)..rest.end.min(write.end);

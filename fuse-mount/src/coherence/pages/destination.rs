@@ -7,7 +7,8 @@
 //!
 //! The buffer of an asynchronous read cannot be looked up, but the page fault that pins it shows which file is used in
 //! that way. Such a READ fails with EAGAIN if its process maps one of those files, and that may have been invalidated
-//! since the thread's previous READ began. Other programs, such as databases that use AIO beside a mapping, get no error.
+//! since the thread's previous READ began. Other programs, such as databases that use AIO beside a mapping, get no
+//! error.
 
 use std::sync::Arc;
 

@@ -81,7 +81,7 @@ impl KernelCache {
 
     /// Has the kernel write back the pages of `range` that a mapping may have dirtied, so that a direct read sees them.
     async fn write_back_mappings(self: &Arc<Self>, node: FuseNodeId, range: &Range<u64>) {
-        if self.file(node, |file| file.may_be_dirty() && file.has_cached(range)) {
+        if self.file(node, |file| file.may_be_dirty_in(range)) {
             let mut invalidation = self.begin_invalidation(node, pages_of(range), true);
             invalidation.passes_inode_lock = true;
             invalidation.invalidate().await;
@@ -163,10 +163,13 @@ impl KernelCache {
 
     /// Delays a GETATTR while pages are being invalidated. Otherwise cached readers could refill them indefinitely.
     pub(super) async fn yield_to_invalidation(&self, node: FuseNodeId) {
+        if !self.runs(node, Task::Invalidator) {
+            return;
+        }
         let (began, is_for_write) = (self.now(), self.file(node, |it| it.size.is_serving() && it.size.is_writing()));
-        let is_invalidating = |file: &File| file.runs(Task::Invalidator);
+        self.yield_while(node, (YIELD_MAX, "pages are being invalidated"), |file| file.runs(Task::Invalidator)).await;
         // The writer gets as much time again. Otherwise a follower that polls would make each append invalidate.
-        if self.yield_while(node, (YIELD_MAX, "pages are being invalidated"), is_invalidating).await && is_for_write {
+        if is_for_write {
             self.clock.sleep(self.now().saturating_sub(began).min(POLL * 4)).await;
         }
     }

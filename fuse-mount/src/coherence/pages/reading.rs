@@ -22,7 +22,7 @@ const WITHDRAWN_FOR: Duration = Duration::from_millis(4);
 
 /// A READ for the page cache. It ends when this is dropped.
 #[derive(Debug)]
-pub(super) struct AdmittedRead {
+pub(super) struct PageRead {
     pub(super) cache: Arc<KernelCache>,
     pub(super) node: FuseNodeId,
     id: ReadId,
@@ -31,13 +31,13 @@ pub(super) struct AdmittedRead {
     pub(super) is_writable: bool,
 }
 
-impl Drop for AdmittedRead {
+impl Drop for PageRead {
     fn drop(&mut self) {
         self.cache.update_file(self.node, |file| file.end_read(self.id));
     }
 }
 
-impl AdmittedRead {
+impl PageRead {
     /// Returns when this READ has been delaying an invalidation for too long, and must be withdrawn. Await it beside
     /// everything that the READ waits for outside the lock order, because that may be waiting for the invalidation.
     pub(super) async fn until_overdue(&self) {
@@ -95,7 +95,7 @@ impl KernelCache {
         requester: &Requester,
         node: FuseNodeId,
         range: Range<u64>,
-    ) -> Result<AdmittedRead, Errno> {
+    ) -> Result<PageRead, Errno> {
         let (id, is_parked) = self.with_pages(node, |file, is_frozen| {
             (file.begin_read(range.clone(), requester.thread, is_frozen), file.blocks_reads(is_frozen))
         });
@@ -107,7 +107,7 @@ impl KernelCache {
             let reason = "pages are being invalidated, or the volume is frozen";
             tracing::debug!(inode = node.0, offset = range.start, reason, "READ parked");
         }
-        let mut read = AdmittedRead { cache: Arc::clone(self), node, id, range, is_writable: false };
+        let mut read = PageRead { cache: Arc::clone(self), node, id, range, is_writable: false };
         let admitted = poll_fn(|context| self.with_file(node, |file| file.poll_read(id, context.waker())));
         read.is_writable = unless_killed(admitted.map(Ok)).await?;
         Ok(read)

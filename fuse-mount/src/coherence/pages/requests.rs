@@ -15,7 +15,7 @@ use fuse::requester::AccessMode;
 use fuse::{Errno, FuseNodeId, Process, Reader, Requester};
 
 use super::invalidation::PageInvalidation;
-use super::reading::AdmittedRead;
+use super::reading::PageRead;
 use crate::coherence::attributes::UpdateGuard;
 use crate::coherence::cache::KernelCache;
 use crate::coherence::driver::Running;
@@ -164,10 +164,10 @@ impl Coherence {
     async fn prepare_read_reply(
         &self,
         requester: &Requester,
-        reading: &AdmittedRead,
+        reading: &PageRead,
         (ino, data, sample): (InodeNo, &mut ReadData, Sample),
     ) -> Result<bool, Errno> {
-        let AdmittedRead { cache, node, range, is_writable, .. } = reading;
+        let PageRead { cache, node, range, is_writable, .. } = reading;
         let end = range.start.saturating_add(data.len() as u64);
         if end < range.end {
             cache.with_file(*node, |file| file.size.observe_eof(sample, end));

@@ -97,8 +97,7 @@ impl KernelCache {
     /// holds. READs of the pages that the kernel still has then fail until the writeback has ended.
     pub(super) async fn save_stores(self: &Arc<Self>, node: FuseNodeId, range: Range<u64>) {
         let pages = pages_of(&range);
-        let may_be_dirty = |file: &File| file.may_be_dirty() && file.has_cached(&pages);
-        if range.is_empty() || !self.file(node, may_be_dirty) || mutant!(RereadFailedWrite) {
+        if range.is_empty() || !self.file(node, |file| file.may_be_dirty_in(&pages)) || mutant!(RereadFailedWrite) {
             return;
         }
         self.invalidate_tail(node, range.start, false);

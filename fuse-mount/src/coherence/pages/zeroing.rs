@@ -66,7 +66,7 @@ impl KernelCache {
             return Ok(());
         }
         let Some(probe) = self.new_probe(requester, node, Action::PassInodeLock, None) else { return Ok(()) };
-        // A probe that is merely slow proves nothing, and an exposure would make later stores of zeroes fail.
+        // A slow probe proves nothing, and an exposure would make a mapping's later stores of zeroes fail.
         let is_stuck = async {
             self.clock.sleep(if self.file(node, File::has_mappers) { YIELD_MAX } else { STUCK_AFTER }).await;
             if !mutant!(ExposeAfterSlowProbe) {

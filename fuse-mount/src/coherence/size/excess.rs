@@ -28,9 +28,7 @@ impl KernelCache {
         let excess = self.file(node, |file| file.size.has_excess().then(|| file.size.sample()));
         let Some(sample) = excess else { return Ok(true) };
         let Some((found, _)) = self.probe(requester, node, Action::Nothing).await? else { return Ok(true) };
-        if self
-            .with_file(node, |file| file.size.confirm(sample, found.size) || file.size.after_reply(found.size) <= end)
-        {
+        if self.with_file(node, |file| file.confirm_size(sample, found.size, Some(end))) {
             return Ok(true);
         }
         if !self.file(node, File::is_being_lowered) {
@@ -47,6 +45,7 @@ impl KernelCache {
 
     /// Starts a probe whose report lowers `i_size`, for a READ on whose page the holder of the inode lock waits.
     pub(in super::super) fn lower_by_report(self: &Arc<Self>, node: FuseNodeId) {
+        // Two READs can both pass this, which only costs a probe.
         if !self.runs(node, Task::ReportingProbe) {
             let task = self.begin(node, Task::ReportingProbe);
             self.clock.spawn(async move { _ = task.cache.probe(Requester::none(), node, Action::Refresh).await });

@@ -19,7 +19,7 @@ use fuse::{Attributes, Errno, FuseNodeId, Requester};
 use crate::coherence::Coherence;
 use crate::coherence::cache::{KernelCache, POLL};
 use crate::coherence::file::ranges::ALL;
-use crate::coherence::file::{CallKind, Task};
+use crate::coherence::file::{CallKind, File, Task};
 use crate::coherence::kernel::Action;
 use crate::coherence::table::CacheTable;
 use crate::coherence::timeouts::{CALL_MAX, YIELD_MAX};
@@ -31,6 +31,15 @@ impl CacheTable {
 }
 
 impl KernelCache {
+    /// Passes an event that adds or removes a hold or a floor.
+    pub(super) fn update_floors(&self, node: FuseNodeId, event: impl FnOnce(&mut File)) {
+        let mut table = self.table.lock();
+        table.with_file(node, event);
+        let is_truncated = table.file(node).truncating_peers().next().is_some();
+        _ = if is_truncated { table.watches.truncated.insert(node) } else { table.watches.truncated.remove(&node) };
+        self.changed.notify_waiters();
+    }
+
     /// Returns true when `i_size` can be lowered at once. Unless it `waits`, the peer has the glock, for which a
     /// request that holds the inode lock may be waiting.
     pub(super) async fn hold(self: &Arc<Self>, node: FuseNodeId, session: Session, waits: bool) -> bool {
@@ -115,7 +124,7 @@ impl KernelCache {
     /// Removes the hold or floor of `session`. `size` is the result of its truncation, if that has succeeded.
     pub(super) async fn lift(self: &Arc<Self>, node: FuseNodeId, session: Session, size: Option<u64>) {
         tracing::debug!(inode = node.0, size, "lifting a floor");
-        self.update_file(node, |file| file.lift(session, size));
+        self.update_floors(node, |file| file.lift(session, size));
         if self.is_open(node) {
             self.raise(Requester::none(), node).await;
         }

@@ -16,6 +16,7 @@ use node::runtime::writer;
 use super::wire::{FILES_MAX, Message, decode_words, encode_words};
 use crate::coherence::cache::{KernelCache, POLL};
 use crate::coherence::file::{CallKind, Sample, Task};
+use crate::coherence::table::CacheTable;
 use crate::coherence::timeouts::CALL_MAX;
 
 /// How many files are refreshed at once. Each can wait for a glock, and the probes of requests must still run.
@@ -42,9 +43,7 @@ impl KernelCache {
             // Before the recovery of a failed node, its files cannot be read.
             epoch.victims.is_empty() && std::mem::take(&mut watches.may_have_missed)
         };
-        if is_resumed || has_lost_member {
-            self.lift_floors(exists);
-        }
+        self.lift_floors(exists);
         if is_resumed {
             self.list_watches();
             self.send_watches();
@@ -61,7 +60,7 @@ impl KernelCache {
     /// Lifts the floors of the sessions that have ended.
     fn lift_floors(self: &Arc<Self>, exists: impl Fn(Session) -> bool) {
         let table = self.table.lock();
-        for node in table.select_files(|file| !file.truncating_peers().all(&exists)) {
+        for node in table.watches.truncated.iter().copied() {
             for session in table.file(node).truncating_peers().filter(|session| !exists(*session)) {
                 let cache = Arc::clone(self);
                 self.clock.spawn(async move { cache.lift(node, session, None).await });
@@ -155,10 +154,11 @@ impl KernelCache {
     /// Returns when all members know that this node watches the file, or when the watch has ended again.
     pub(crate) async fn watch(self: &Arc<Self>, node: FuseNodeId) {
         {
-            let watches = &mut self.table.lock().watches;
+            let CacheTable { watches, inodes, .. } = &mut *self.table.lock();
             if watches.is_announced(node) {
                 return;
             }
+            watches.sweep(inodes.len(), |node| inodes.contains_key(&node));
             watches.watch(node);
         }
         tracing::debug!(inode = node.0, "announcing a watch");
@@ -166,8 +166,8 @@ impl KernelCache {
         self.wait_until(|table| table.watches.is_announced(node) || table.watches.own(node).is_none()).await;
     }
 
-    /// Ends the watch of a file that the kernel has evicted. A peer that still counts on it only makes one needless call,
-    /// so the next announcement carries that.
+    /// Ends the watch of a file that the kernel has evicted. A peer that still counts on it only makes one needless
+    /// call, so the next announcement carries that.
     pub(in super::super) fn unwatch_evicted(self: &Arc<Self>, node: FuseNodeId) {
         let mut table = self.table.lock();
         if table.watches.own(node).is_some() && !table.is_known(node) && !table.file(node).is_open() {
@@ -216,13 +216,13 @@ impl KernelCache {
             Some(Message::Hold { file, waits }) => {
                 let node = FuseNodeId(file);
                 self.keep_watch_if_open(node);
-                self.with_file(node, |file| file.add_hold(session, self.now() + CALL_MAX));
+                self.update_floors(node, |file| file.add_hold(session, self.now() + CALL_MAX));
                 let reply = move |is_held| call.reply(if is_held { &[] } else { &[1] });
                 return self.clock.spawn(async move { cache.hold(node, session, waits).await }.map(reply));
             }
             Some(Message::Lower { file, size }) => {
                 let node = FuseNodeId(file);
-                self.update_file(node, |file| file.set_floor(session, size));
+                self.update_floors(node, |file| file.set_floor(session, size));
                 async move { cache.lower(node, size).await }.boxed()
             }
             Some(Message::Settle { file }) => {
@@ -258,6 +258,7 @@ impl KernelCache {
     ) {
         let (has_grown, is_watched) = {
             let mut table = self.table.lock();
+            // No floor limits this size: the local kernel applies the write in any case.
             table.with_file(node, |file| file.size.grow(size));
             (size > table.file(node).size.high_since(before), table.watches.own(node).is_some())
         };

@@ -81,7 +81,7 @@ impl KernelCache {
         node: FuseNodeId,
         size: u64,
     ) -> u64 {
-        self.with_file(node, |file| file.size.sample_of_call().map(|sample| file.observe(sample, size)));
+        self.with_file(node, |file| file.observe_in_call(size));
         let is_shared = |table: &CacheTable| table.file(node).is_open() && table.watches.own(node).is_some();
         // A peer may have got the glock since, and grown the file during the first raise.
         for _ in 0..2 {

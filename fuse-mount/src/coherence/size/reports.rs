@@ -15,7 +15,7 @@ use futures_util::FutureExt;
 use super::watches::Watch;
 use crate::coherence::Coherence;
 use crate::coherence::cache::KernelCache;
-use crate::coherence::file::Task;
+use crate::coherence::file::{File, Task};
 use crate::coherence::kernel::Action;
 use crate::coherence::probes::unless_killed;
 
@@ -123,7 +123,7 @@ impl Coherence {
                 cache.table.lock().watches.note_current(node);
             }
         }
-        cache.with_file(node, |file| (file.opens() == 1).then(|| file.size.note_no_writer(false)));
+        cache.with_file(node, File::end_open);
         Ok(())
     }
 

@@ -7,8 +7,8 @@
 //! A watch outlasts the last close, because programs open the same file again. It ends when a raise or a hold finds the
 //! file closed, or when the kernel evicts the inode.
 
-use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, BTreeSet};
 
 use fs_core::glock::calls::Session;
 use fs_core::types::fast::HashSet;
@@ -51,6 +51,8 @@ pub(crate) struct Watches {
     pub(super) may_have_missed: bool,
     /// The mount is gone.
     pub(crate) has_ended: bool,
+    /// The files that a peer is truncating.
+    pub(super) truncated: BTreeSet<FuseNodeId>,
 }
 
 impl Watches {
@@ -78,6 +80,15 @@ impl Watches {
     pub(super) fn unwatch(&mut self, node: FuseNodeId) {
         self.own.remove(&node);
         self.unsent.insert(node, false);
+    }
+
+    /// Ends the watches of files that the kernel never got, because their shipped create has failed. It acts once they
+    /// outnumber the `tracked` inodes. A create that is still running then announces its watch again.
+    pub(super) fn sweep(&mut self, tracked: usize, is_tracked: impl Fn(FuseNodeId) -> bool) {
+        if self.own.len() > 2 * tracked + FILES_MAX {
+            let unused = self.own.extract_if(.., |node, _| !is_tracked(*node));
+            self.unsent.extend(unused.map(|(node, _)| (node, false)));
+        }
     }
 
     pub(super) fn note_current(&mut self, node: FuseNodeId) {
@@ -161,5 +172,16 @@ mod tests {
         let second = watches.take_unsent();
         watches.note_sent(&second);
         assert!(second == [(7, true)] && watches.is_announced(FILE));
+    }
+
+    #[test]
+    fn the_watches_of_failed_creates_are_bounded() {
+        let mut watches = Watches::default();
+        for node in (1..10 * FILES_MAX as u64).map(FuseNodeId) {
+            watches.sweep(1, |node| node == FILE);
+            watches.watch(node);
+        }
+        assert!(watches.own.len() <= FILES_MAX + 3 && watches.own(FILE).is_some());
+        assert_eq!(watches.take_unsent()[0], (1, false));
     }
 }
