@@ -6,6 +6,8 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use cluster::area::layout::SECTOR_BYTES;
+use cluster::area::seal::{Kind, SEAL_BYTES};
 use lunfs_tests::command::{Outcome, bash, run, until};
 use lunfs_tests::detached::{Detached, daemon_at, wait_for_successor};
 use lunfs_tests::mount::{mount_lunfs, process_state};
@@ -165,11 +167,14 @@ fn continue_heartbeats(image: &Path, name: &str, is_done: impl Fn() -> bool) {
         let area = node::linux::find_area(&device).await.unwrap();
         let slots = area.survey().await.unwrap().slots;
         let mut heartbeats = slots.into_iter().filter_map(|slot| Some((slot.number, slot.heartbeat.record.ok()?)));
-        let (slot, mut heartbeat) = heartbeats.find(|(_, heartbeat)| heartbeat.descriptor.name == name).unwrap();
+        let (slot, heartbeat) = heartbeats.find(|(_, heartbeat)| heartbeat.descriptor.name == name).unwrap();
         let offset = area.header().layout.slot(slot);
-        while !is_done() {
-            heartbeat.sequence += 100;
-            area.write(offset, &heartbeat.encode(&area.header().seal, offset)).await.unwrap();
+        // Only the sequence number changes. Without the release in the sector, the peer would evict the node first.
+        let mut sector = area.read_range(offset, SECTOR_BYTES).await.unwrap().to_vec();
+        for sequence in (heartbeat.sequence + 100..).step_by(100).take_while(|_| !is_done()) {
+            sector[SEAL_BYTES + 8..][..8].copy_from_slice(&sequence.to_be_bytes());
+            area.header().seal.close(Kind::Heartbeat, offset, &mut sector);
+            area.write(offset, &sector).await.unwrap();
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
     });
