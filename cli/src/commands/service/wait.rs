@@ -42,19 +42,43 @@ pub(crate) fn until_placed(daemon: &Daemon, names: &[&String]) -> anyhow::Result
 /// Fails unless the service called `name` runs `after` its restart on the node that had it `before`, and keeps running
 /// there for [`PROBATION`]. The same holds for the services of its group that were running.
 pub(super) fn watch_restart(daemon: &Daemon, before: &Overview, after: &Overview, name: &str) -> anyhow::Result<()> {
-    require_return(before, after, name)?;
+    let judge = |now: &Overview| {
+        require_return(before, now, name).or_else(|error| {
+            require_return(before, &until_stopped(daemon, name)?, name)?;
+            Err(error)
+        })
+    };
+    judge(after)?;
     let returned = Instant::now();
     loop {
         std::thread::sleep(POLL);
         let is_last = returned.elapsed() >= PROBATION;
         let now = client::fetch(daemon)?;
         if is_last {
-            return require_return(before, &now, name);
+            return judge(&now);
         }
         // A lock recovery can lose the owner's reply.
         if now.services.iter().all(|item| item.report.unresponsive.is_empty()) {
-            require_return(before, &now, name)?;
+            judge(&now)?;
         }
+    }
+}
+
+/// Waits while a service in the group of `name` stops after a failure, because its owner reports the cause only when
+/// nothing of the service is left. Returns the last state.
+fn until_stopped(daemon: &Daemon, name: &str) -> anyhow::Result<Overview> {
+    let started = Instant::now();
+    loop {
+        let now = client::fetch(daemon)?;
+        let group = report::find(&now, name).map(|item| item.start_order.0);
+        let members = || now.services.iter().filter(|item| Some(item.start_order.0) == group);
+        let is_stopping = |item: &Item| {
+            item.report.phase == Phase::Restarting && started.elapsed() < item.options.stop_timeout() + SETTLE
+        };
+        if members().any(|item| item.report.last_failure.is_some()) || !members().any(is_stopping) {
+            return Ok(now);
+        }
+        std::thread::sleep(POLL);
     }
 }
 
