@@ -134,6 +134,18 @@ mutant::declare! {
         RemovedWatchdogAnnounced,
         /// A node reports that its writes have stopped while one is in flight.
         StopReportedWithWrites,
+        /// A node resigns although its peers lack the disk too.
+        ResignsInCommonStall,
+    }
+
+    /// Faults of the early eviction of a node whose machine is off.
+    POWER {
+        /// An agent that has never reported the machine as on is trusted when it reports it as off.
+        UncheckedAgentEvicts,
+        /// A machine counts as off although its node has been active since the question.
+        ActiveNodeCountsAsOff,
+        /// The drain time counts from the question, although the machine may have been on until the reply.
+        DrainCountsFromQuestion,
     }
 
     /// Faults of steady reads.

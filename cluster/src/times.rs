@@ -1,4 +1,4 @@
-//! Derives all membership intervals and timeouts from the two settings `lease` and `dead_after`.
+//! Derives all membership intervals and timeouts from the settings `lease`, `dead_after` and `drain`.
 //!
 //! `docs/internals/membership.md` has a table of the formulas, which a test compares with this file.
 
@@ -97,6 +97,23 @@ impl From<Lease> for DeadAfter {
     }
 }
 
+/// How long a write may still reach the disk after it has failed, or after its machine has lost power. It describes the
+/// storage, so the operator can set it apart from the lease.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Drain(u16);
+
+impl Drain {
+    /// `None` unless `ms` is 0.5 to 60 s. A loaded array takes the shortest time for an ordinary write.
+    #[must_use]
+    pub fn from_ms(ms: u32) -> Option<Self> {
+        u16::try_from(ms).ok().filter(|ms| (500..=60_000).contains(ms)).map(Self)
+    }
+
+    pub(crate) const fn as_ms(self) -> u16 {
+        self.0
+    }
+}
+
 /// The times that derive from a lease.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Times {
@@ -156,9 +173,9 @@ impl Times {
         self.lease.part(4, 1)
     }
 
-    /// How long a write may still reach the disk after it has failed, or after its machine was reset.
+    /// The drain time of a volume that has no [`Drain`] set.
     #[must_use]
-    pub const fn drain(&self) -> Span {
+    pub const fn default_drain(&self) -> Span {
         self.lease.part(4, 5)
     }
 
@@ -183,10 +200,10 @@ impl Times {
     /// How long the heartbeat of a node must be unchanged to confirm that its hardware watchdog has reset it and its
     /// writes have drained. The watchdog fires `watchdog` after it was last petted.
     #[must_use]
-    pub(crate) const fn watchdog_dead(&self, watchdog: Span) -> Span {
+    pub(crate) const fn watchdog_dead(&self, watchdog: Span, drain: Span) -> Span {
         let petted = self.ack_slack().plus(watchdog);
         let longest = if petted.0 > self.lease.0 { petted } else { self.lease };
-        with_skew(longest.plus(self.drain()))
+        with_skew(longest.plus(drain))
     }
 
     /// How long the heartbeat of a node must be unchanged if the operator accepts that alone as fencing
@@ -238,9 +255,9 @@ mod tests {
             ("gate_guard", times.gate_guard()),
             ("disk_silent", times.disk_silent()),
             ("single_evidence", times.single_evidence()),
-            ("drain", times.drain()),
+            ("drain", times.default_drain()),
             ("cold_wait", times.cold_wait()),
-            ("watchdog_dead", times.watchdog_dead(Span::ms(6000))),
+            ("watchdog_dead", times.watchdog_dead(Span::ms(6000), times.default_drain())),
             ("lease_dead", times.lease_dead()),
             ("transfer_limit", times.transfer_limit()),
             ("answer", times.answer()),

@@ -6,6 +6,7 @@ use stateright::{Checker, HasDiscoveries, Model};
 
 use crate::models::agreement::{Agreement, Variant};
 use crate::models::holds;
+use crate::models::power::{Agent, PowerLoss, Rule};
 use crate::models::recovery::{Recovery, RecoveryMutant};
 use crate::models::resume::{Order, ResumeRace};
 use crate::models::takeover::{Method, Takeover};
@@ -66,6 +67,25 @@ fn takeover_without_a_fencing_confirmation_is_unsafe() {
         let (holds, states) = holds(Takeover(method), "no late write");
         println!("{method:?}: {holds}, {states} states");
         assert!(!holds, "{method:?}");
+    }
+}
+
+#[test]
+fn takeover_after_the_reply_off_is_safe_only_by_the_whole_rule() {
+    let properties = ["no late write", "no false eviction", "it stays off", "no takeover"];
+    for (agent, rule, violated) in [
+        (Agent::Right, Rule::Right, &properties[3..]),
+        (Agent::WrongMachine, Rule::Right, &[]),
+        (Agent::OneHostNotAsked, Rule::Right, &[]),
+        (Agent::OneHost, Rule::Right, &properties),
+        (Agent::WrongMachine, Rule::Unchecked, &properties),
+        (Agent::Right, Rule::DrainFromQuestion, &["no late write", "no takeover"]),
+        (Agent::Right, Rule::NoPowerOff, &properties[2..]),
+    ] {
+        let checker = PowerLoss(agent, rule).checker().spawn_bfs().join();
+        let found: Vec<&str> = properties.into_iter().filter(|it| checker.discovery(it).is_some()).collect();
+        println!("{agent:?}, {rule:?}: {found:?}, {} states", checker.unique_state_count());
+        assert_eq!(found, violated, "{agent:?}, {rule:?}");
     }
 }
 

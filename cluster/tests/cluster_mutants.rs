@@ -2,7 +2,7 @@
 
 use std::collections::{HashSet, VecDeque};
 
-use cluster::mutants::{MEMBERSHIP, STALLS, STEADY_READS};
+use cluster::mutants::{MEMBERSHIP, POWER, STALLS, STEADY_READS};
 use stateright::Model;
 use test_kit::witnesses::{Detector, seed_of};
 
@@ -85,6 +85,8 @@ fn scripts(mutant: &str) -> &'static [Script] {
         &script::steady::ALL
     } else if STALLS.contains(&mutant) {
         &script::stalls::ALL
+    } else if POWER.contains(&mutant) {
+        &script::power::ALL
     } else {
         &SCRIPTS
     }
@@ -107,5 +109,5 @@ fn run(mutant: &str, candidate: &str) -> Option<String> {
 
 #[test]
 fn every_mutant_is_detected() {
-    Detector { candidates, run }.check("membership", &[MEMBERSHIP, STALLS, STEADY_READS].concat());
+    Detector { candidates, run }.check("membership", &[MEMBERSHIP, POWER, STALLS, STEADY_READS].concat());
 }

@@ -19,5 +19,6 @@ mod decoders;
 mod flight_recorder;
 mod incident_rules;
 mod membership_rules;
+mod power_rules;
 mod stall_rules;
 mod steady_reads;

@@ -293,7 +293,7 @@ fn exited_same_host_peer_is_not_watched_for_a_lease() {
     script.handle(node, Input::Gone { node: old });
     script.run_until("it founds", |script| script.has_lease(node));
     let times = Lease::DEFAULT.times();
-    assert!(script.now.since(since) <= times.drain().plus(times.heartbeat()));
+    assert!(script.now.since(since) <= times.default_drain().plus(times.heartbeat()));
 }
 
 #[test]
@@ -416,7 +416,7 @@ fn recovery_after_a_power_off_waits_for_writes_in_flight() {
     let fenced = |output: &Output| matches!(output, Output::Fence { victim, method: FenceMethodKind::Agent, .. } if *victim == old);
     script.run_until("it is fenced", |script| script.nodes[0].outputs.iter().any(fenced));
     script.handle(0, Input::Fenced { victim: old, method: FenceMethodKind::Agent, is_confirmed: true });
-    script.run(Lease::DEFAULT.times().drain().as_ms() - 50);
+    script.run(Lease::DEFAULT.times().default_drain().as_ms() - 50);
     assert!(!recovers(&script, 0, old));
     script.run_until("it is recovered", |script| recovers(script, 0, old));
 }
@@ -684,7 +684,7 @@ fn same_host_cluster(count: u8) -> Script {
 
 #[test]
 fn exited_process_is_recovered_at_once_unless_writes_may_be_in_flight() {
-    let drain = Lease::DEFAULT.times().drain();
+    let drain = Lease::DEFAULT.times().default_drain();
     for (in_doubt, least) in [(false, Span(0)), (true, drain)] {
         let mut script = same_host_cluster(4);
         // The node with the lowest slot exits. It would be the first to propose, and its peers must not wait for it.

@@ -158,3 +158,50 @@ fn the_same_machine_wins_a_tie_whichever_has_mounted_first() {
         script.run_until("the other machine is evicted", |script| is_victim(script, winner, victim));
     }
 }
+
+#[test]
+fn a_longer_lease_does_not_shorten_dead_after() {
+    let mut script = pair();
+    let lease = Lease::from_ms(5000).unwrap();
+    script.handle(1, Input::SetLease(lease));
+    script.run_until("the lease changes", |script| script.nodes[0].engine.epoch().lease == lease);
+    assert_eq!(script.nodes[0].engine.dead_after(), DeadAfter::DEFAULT);
+}
+
+#[test]
+fn a_node_that_alone_lacks_the_disk_resigns_and_keeps_its_power() {
+    let mut script = stalls::cluster(2, |number| config(number, Fences::AGENT));
+    let (victim, began) = (member(&script, 1), script.now);
+    stall_disk(&mut script, 1);
+    script.run(5000);
+    script.nodes[1].engine.note_writes_stopped();
+    script.run_until("a peer could take over", |script| !script.nodes[1].engine.successors(script.now).is_empty());
+    assert_near(script.now.since(began), Span::ms(10_000));
+    script.handle(1, Input::Resign);
+    script.handle(1, Input::Leave { clean: false });
+    assert!(!stalls::is_powered_off(&mut script, victim));
+    assert!(script.now.since(began) < Span::ms(13_000), "{:?}", script.now.since(began));
+}
+
+#[test]
+fn a_node_with_a_write_in_flight_resigns_only_if_a_reservation_can_fence_it() {
+    for (fences, resigns) in [(Fences::AGENT, false), (Fences::RESERVATION, true)] {
+        let mut script = stalls::cluster(2, |number| config(number, fences));
+        stall_disk(&mut script, 1);
+        script.run(30_000);
+        assert_eq!(!script.nodes[1].engine.successors(script.now).is_empty(), resigns);
+    }
+}
+
+#[test]
+fn a_pause_does_not_pass_for_a_loss_of_the_disk() {
+    let mut script = stalls::cluster(2, |number| config(number, Fences::RESERVATION));
+    script.handle(0, Input::SetDeadAfter(DeadAfter::from_ms(20_000).unwrap()));
+    script.run(2000);
+    script.nodes[1].is_stopped = true;
+    script.run(18_000);
+    stall_disk(&mut script, 1);
+    script.nodes[1].is_stopped = false;
+    script.run(5000);
+    assert_eq!(script.nodes[1].engine.successors(script.now), []);
+}

@@ -185,6 +185,14 @@ impl Client {
         self.reply_to(Command::FileLocks { inode })
     }
 
+    /// The settings that are in force.
+    ///
+    /// # Errors
+    /// As [`Client::call`].
+    pub fn settings(&self) -> Result<crate::settings::Settings, ControlError> {
+        self.reply_to(Command::Settings)
+    }
+
     /// The fullest quotas.
     ///
     /// # Errors

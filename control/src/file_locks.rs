@@ -28,3 +28,15 @@ pub struct ProgramLock {
     pub program: Option<String>,
     pub lock: FileLock,
 }
+
+/// A deleted file whose space stays in use, and a process that has it open or mapped.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct DeletedFile {
+    pub node: String,
+    pub process: u32,
+    pub program: String,
+    pub inode: u64,
+    /// The path by which its node last reached it, or the end of that. Empty if it is unknown.
+    pub path: String,
+}

@@ -42,6 +42,7 @@ pub mod path;
 pub mod quotas;
 pub mod roster;
 pub mod scrub;
+pub mod settings;
 mod status;
 pub mod symptoms;
 pub mod usage;
@@ -247,6 +248,19 @@ pub enum Command {
     /// The busiest programs and the disk requests of all nodes: a [`usage::Usage`]. Only root gets names and paths.
     /// Nodes count only while a client keeps asking, so the first reply is empty.
     Usage,
+    /// The settings that are in force: a [`settings::Settings`].
+    Settings,
+    /// Changes settings of the volume: a [`settings::Settings`].
+    Set {
+        /// Each is `NAME=VALUE`.
+        assignments: Vec<String>,
+        /// They are options of a remount, which cannot lower the quota mode.
+        are_options: bool,
+    },
+    /// Counts the usage of users and groups again. No result.
+    RecountQuotas,
+    /// The programs of all nodes that keep deleted files open: a list of [`file_locks::DeletedFile`].
+    DeletedFiles,
 }
 
 /// A command about the services of one node.
@@ -282,6 +296,7 @@ impl Command {
                 | Self::Activity
                 | Self::Contention { .. }
                 | Self::Usage
+                | Self::Settings
                 | Self::Takeover
                 | Self::Scrub { request: scrub::Request::Status { .. } }
         )
@@ -335,7 +350,7 @@ pub struct Volume {
     pub frozen: bool,
     /// The node that has frozen the volume, if that is a peer.
     pub frozen_by: Option<String>,
-    /// The mount options that a remount cannot change. The default lets `lunfs umount` read the reply of any release.
+    /// The mount options other than the kernel's flags. The default lets `lunfs umount` read the reply of any release.
     #[serde(default)]
     pub settings: BTreeMap<String, String>,
 }

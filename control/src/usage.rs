@@ -26,13 +26,15 @@ pub struct DiskUsage {
     pub seconds: Option<f64>,
 }
 
-/// The processes of one name on one node.
+/// The processes of one name and user on one node.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Program {
     pub node: String,
     /// `None` if the client may not see it. Invalid UTF-8 is replaced, as in `path`.
     pub name: Option<String>,
+    /// The user's ID, or its name once a client has looked that up.
+    pub user: Option<String>,
     /// Completed FUSE requests per second.
     pub requests: f64,
     /// File data read and written per second.
@@ -71,6 +73,7 @@ impl Usage {
     pub fn hide_names(&mut self) {
         for program in &mut self.programs {
             program.name = None;
+            program.user = None;
             program.process = None;
             program.path = None;
         }

@@ -152,7 +152,7 @@ impl<'v> Stage<'v> {
         let quotas = &self.volume.quotas;
         let charged = charged();
         // An inode gets a tag only once the node knows the serial number.
-        if quotas.mode.accounts() || quotas.directories.known_serial().is_some() || has_tag(charged) {
+        if quotas.charges_owners(addr) || quotas.directories.known_serial().is_some() || has_tag(charged) {
             self.charged.entry(addr).or_insert(charged);
         }
     }
@@ -163,7 +163,7 @@ impl<'v> Stage<'v> {
         let quotas = &self.volume.quotas;
         for (addr, before) in std::mem::take(&mut self.charged) {
             let after = self.blocks.get(&addr).and_then(|block| InodeCharge::of(&block.image));
-            if quotas.mode.accounts() {
+            if quotas.charges_owners(addr) {
                 charge::post(&mut postings, before, after);
             }
             if let Some(serial) = quotas.directories.known_serial().filter(|_| before != after) {

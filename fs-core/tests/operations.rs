@@ -26,6 +26,7 @@ mod orphan_scan;
 mod overwriting;
 mod peers;
 mod quota;
+mod quota_count;
 mod requests;
 mod rescan;
 mod restarts;

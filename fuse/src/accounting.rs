@@ -6,6 +6,7 @@
 //! * An interval identifies at most [`THREADS_MAX`] threads, which bounds both its memory and its reads of `/proc`.
 
 use std::collections::HashMap;
+use std::os::unix::fs::MetadataExt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -25,16 +26,19 @@ const KERNEL: &str = "(kernel)";
 /// The threads beyond [`THREADS_MAX`], and those that have exited before the reply to an asynchronous request.
 const OTHER: &str = "(other)";
 
+/// The name of a program, and the ID of the user that runs it.
+pub type ProgramKey = (Arc<str>, Option<u32>);
+
 /// The process of a thread.
 #[derive(Debug, Clone)]
 struct Identity {
-    name: Arc<str>,
+    key: ProgramKey,
     process: Option<u32>,
 }
 
 impl Identity {
     fn placeholder(name: &str) -> Self {
-        Self { name: name.into(), process: None }
+        Self { key: (name.into(), None), process: None }
     }
 
     /// Threads often have names of their own, such as `worker`, so this takes the name of the main thread.
@@ -44,7 +48,8 @@ impl Identity {
         }
         let Some(process) = proc::main_thread(thread) else { return Self::placeholder(OTHER) };
         let Ok(name) = proc::bytes(process, "comm") else { return Self::placeholder(OTHER) };
-        Self { name: String::from_utf8_lossy(name.trim_ascii_end()).into(), process: Some(process) }
+        let user = proc::path(process, "").metadata().ok().map(|directory| directory.uid());
+        Self { key: (String::from_utf8_lossy(name.trim_ascii_end()).into(), user), process: Some(process) }
     }
 }
 
@@ -75,7 +80,7 @@ impl CallTime {
     }
 }
 
-/// The requests of the processes of one name.
+/// The requests of the processes of one name and user.
 #[derive(Debug, Default)]
 pub struct Account {
     pub requests: u64,
@@ -89,7 +94,7 @@ pub struct Interval {
     began: Instant,
     /// Each interval identifies its threads again, because exec(2) changes a name and IDs are reused.
     threads: HashMap<u32, Identity>,
-    pub programs: HashMap<Arc<str>, Account>,
+    pub programs: HashMap<ProgramKey, Account>,
 }
 
 impl Interval {
@@ -112,10 +117,10 @@ impl Interval {
         if self.threads.len() < THREADS_MAX {
             self.threads.entry(request.pid).or_insert_with(|| identity.clone());
         }
-        let Identity { name, process } = identity;
+        let Identity { key, process } = identity;
         let RequestSummary { call, node, .. } = request;
         let time = until.saturating_duration_since(since.max(self.began));
-        let account = self.programs.entry(name).or_default();
+        let account = self.programs.entry(key).or_default();
         match account.calls.iter_mut().find(|it| it.call == call) {
             Some(known) => known.add(process, node, time),
             None => account.calls.push(CallTime { call, time, process, node, lead: time }),
@@ -200,7 +205,8 @@ mod tests {
         };
         std::thread::scope(|scope| _ = std::thread::Builder::new().name("worker".into()).spawn_scoped(scope, work));
         let interval = accounting.begin_interval(start + MS).unwrap();
-        let account = &interval.programs[proc::text("self", "comm").unwrap().trim_end()];
+        let name = proc::text("self", "comm").unwrap().trim_end().into();
+        let account = &interval.programs[&(name, Some(rustix::process::geteuid().as_raw()))];
         assert_eq!((account.requests, account.bytes), (200, 2000));
         let CallTime { time, process, node, .. } = account.calls[0];
         assert_eq!((time, process, node), (500 * MS, Some(std::process::id()), FuseNodeId(7)));
@@ -214,7 +220,8 @@ mod tests {
         first.add_in_flight(write(7, 0), start, start + 5 * MS);
         accounting.record(write(7, 0), start, start + 7 * MS, 0);
         let second = accounting.begin_interval(start + 9 * MS).unwrap();
-        let figures = [first, second].map(|it| (it.programs[KERNEL].requests, it.programs[KERNEL].calls[0].time));
+        let kernel = (KERNEL.into(), None);
+        let figures = [first, second].map(|it| (it.programs[&kernel].requests, it.programs[&kernel].calls[0].time));
         assert_eq!(figures, [(0, 4 * MS), (1, 2 * MS)]);
     }
 

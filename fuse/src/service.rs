@@ -269,7 +269,7 @@ pub trait SpaceService {
     /// STATFS. The reply may depend on the inode.
     fn statfs(&self, node: FuseNodeId) -> impl Outcome<StatfsReply>;
     /// BMAP: the device offset of the byte at `offset_bytes`, in bytes; `None` if it is not mapped.
-    fn bmap(&self, _node: FuseNodeId, _offset_bytes: u64) -> impl Outcome<Option<u64>> {
+    fn bmap(&self, _requester: &Requester, _node: FuseNodeId, _offset_bytes: u64) -> impl Outcome<Option<u64>> {
         std::future::ready(Err(Errno::NOSYS))
     }
     /// FALLOCATE. An interruption ends it with [`Errno::INTR`], without undoing the completed part. After

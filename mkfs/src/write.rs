@@ -26,7 +26,7 @@ use crate::tree::{Node, Tree};
 /// The size of each discard request, in bytes. It is limited so that progress can be reported.
 const DISCARD_BYTES: u64 = 4 << 30;
 /// How long a failed request may still reach the disk.
-const DRAIN: Duration = Duration::from_micros(Lease::DEFAULT.times().drain().0);
+const DRAIN: Duration = Duration::from_micros(Lease::DEFAULT.times().default_drain().0);
 /// Zeroes are written in pieces of this size, in bytes.
 const ZERO_BYTES: u64 = 1 << 20;
 /// Largest sector of a device, in bytes.

@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 
 use crate::cached_query::CachedQuery;
 use crate::metrics::Measurements;
-use crate::rates::{NodeRates, Sample};
+use crate::rates::{ClusterSample, NodeRates, Sample};
 use crate::snapshot::{Event, Snapshot, Source, Space, Status};
 
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -48,7 +48,29 @@ pub struct Collector {
     symptoms: CachedQuery<Option<Symptoms>>,
     quotas: CachedQuery<Option<Vec<QuotaUsage>>>,
     readiness: CachedQuery<Result<BTreeMap<String, bool>, String>>,
+    node_counters: CachedQuery<Option<(Instant, Vec<NodeCounters>)>>,
     history: Mutex<VecDeque<Sample>>,
+    cluster_history: Mutex<VecDeque<ClusterSample>>,
+}
+
+/// Adds the sample that `between` computes from the `previous` reading and the `latest` one.
+fn record<R, S>(
+    history: &Mutex<VecDeque<S>>,
+    previous: &mut Option<(Instant, R)>,
+    latest: Option<(Instant, R)>,
+    between: impl FnOnce(&R, &R, Duration, u64) -> Option<S>,
+) {
+    let Some((now, after)) = latest else { return };
+    if let Some((then, before)) = previous.as_ref().filter(|(then, _)| *then < now && now - *then < GAP_MAX) {
+        let since_1970 = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
+        let time_ms = u64::try_from(since_1970.as_millis()).unwrap_or(u64::MAX);
+        let mut history = history.lock();
+        history.extend(between(before, &after, now - *then, time_ms));
+        if history.len() > HISTORY_SAMPLES {
+            history.pop_front();
+        }
+    }
+    *previous = Some((now, after));
 }
 
 impl Collector {
@@ -84,30 +106,29 @@ impl Collector {
             symptoms: CachedQuery::new(MAX_AGE, DAEMON_TIMEOUT, move || symptoms.symptoms()),
             quotas: CachedQuery::new(SLOW_MAX_AGE, SLOW_TIMEOUT, move || quotas.quotas()),
             readiness: CachedQuery::new(Duration::ZERO, READINESS_TIMEOUT, move || readiness.readiness()),
+            node_counters: CachedQuery::new(MAX_AGE, SLOW_TIMEOUT, move || {
+                source.node_counters().map(|now| (Instant::now(), now))
+            }),
             history: Mutex::default(),
+            cluster_history: Mutex::default(),
         });
         let weak = Arc::downgrade(&collector);
         std::thread::Builder::new().name("sampler".to_owned()).spawn(move || {
-            let mut previous = None;
-            while weak.upgrade().map(|collector| collector.sample(&mut previous)).is_some() {
+            let (mut own, mut all) = (None, None);
+            while weak.upgrade().map(|collector| collector.sample(&mut own, &mut all)).is_some() {
                 std::thread::sleep(INTERVAL);
             }
         })?;
         Ok(collector)
     }
 
-    fn sample(&self, previous: &mut Option<(Instant, Activity)>) {
-        let Some((now, after)) = self.activity.get().flatten() else { return };
-        if let Some((then, before)) = previous.as_ref().filter(|(then, _)| *then < now && now - *then < GAP_MAX) {
-            let since_1970 = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
-            let time_ms = u64::try_from(since_1970.as_millis()).unwrap_or(u64::MAX);
-            let mut history = self.history.lock();
-            history.extend(Sample::between(before, &after, now - *then, time_ms));
-            if history.len() > HISTORY_SAMPLES {
-                history.pop_front();
-            }
-        }
-        *previous = Some((now, after));
+    /// `own` and `all` are the previous readings.
+    fn sample(&self, own: &mut Option<(Instant, Activity)>, all: &mut Option<(Instant, Vec<NodeCounters>)>) {
+        record(&self.history, own, self.activity.get().flatten(), Sample::between);
+        record(&self.cluster_history, all, self.node_counters.get().flatten(), |before, after, elapsed, time_ms| {
+            let rates = NodeRates::between(before, after, elapsed);
+            (!rates.is_empty()).then(|| ClusterSample::of(&rates, time_ms))
+        });
     }
 
     pub(crate) fn status(&self) -> Status {
@@ -157,6 +178,7 @@ impl Collector {
             status,
             space,
             history: self.history.lock().iter().cloned().collect(),
+            cluster_history: self.cluster_history.lock().iter().cloned().collect(),
             node_rates,
             locks,
             paths_hidden: false,

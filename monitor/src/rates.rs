@@ -91,6 +91,30 @@ pub struct NodeRates {
     pub demote_requests: f64,
 }
 
+/// The sums of the [`NodeRates`] of all nodes in one interval.
+#[derive(Debug, Clone, Default, PartialEq, Serialize)]
+pub struct ClusterSample {
+    /// The end of the interval, in milliseconds since 1970.
+    pub time_ms: u64,
+    pub read_bytes: f64,
+    pub written_bytes: f64,
+    pub flushes: f64,
+    pub demote_requests: f64,
+}
+
+impl ClusterSample {
+    pub(crate) fn of(nodes: &[NodeRates], time_ms: u64) -> Self {
+        let sum = |of: fn(&NodeRates) -> f64| nodes.iter().map(of).sum();
+        Self {
+            time_ms,
+            read_bytes: sum(|node| node.read_bytes),
+            written_bytes: sum(|node| node.written_bytes),
+            flushes: sum(|node| node.flushes),
+            demote_requests: sum(|node| node.demote_requests),
+        }
+    }
+}
+
 impl NodeRates {
     pub(crate) fn between(before: &[NodeCounters], after: &[NodeCounters], elapsed: Duration) -> Vec<Self> {
         let rates = |after: &NodeCounters| {

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use control::activity::{Activity, ContendedLock, Contention};
+use control::activity::{Activity, ContendedLock, Contention, NodeCounters};
 use control::faults::Faults;
 use control::quotas::QuotaUsage;
 use control::roster::Roster;
@@ -10,7 +10,7 @@ use control::symptoms::Symptoms;
 use control::usage::Usage;
 use serde::Serialize;
 
-use crate::rates::{NodeRates, Sample};
+use crate::rates::{ClusterSample, NodeRates, Sample};
 
 /// Reads the state of one mount. Any method may block indefinitely. `None`: not available now.
 pub trait Source: Send + Sync + 'static {
@@ -24,6 +24,8 @@ pub trait Source: Send + Sync + 'static {
     fn activity(&self) -> Option<Activity>;
     /// The most contended glocks, and the counters of all nodes.
     fn contention(&self) -> Option<Contention>;
+    /// Only those counters.
+    fn node_counters(&self) -> Option<Vec<NodeCounters>>;
     /// The latest events of the cluster, oldest first.
     fn events(&self) -> Option<Vec<Event>>;
     /// The faults on record, with their paths and processes.
@@ -198,6 +200,8 @@ pub struct Snapshot {
     pub space: Option<Space>,
     /// The rates of this node, one per second, oldest first.
     pub history: Vec<Sample>,
+    /// The same for all nodes together.
+    pub cluster_history: Vec<ClusterSample>,
     /// The rates of each node that has reported twice.
     pub node_rates: Vec<NodeRates>,
     /// The most contended glocks first.

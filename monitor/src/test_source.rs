@@ -65,9 +65,14 @@ impl Source for TestSource {
         Some(Contention { locks: vec![lock], nodes: Vec::new() })
     }
 
+    fn node_counters(&self) -> Option<Vec<control::activity::NodeCounters>> {
+        None
+    }
+
     fn usage(&self) -> Option<Usage> {
         let program = Program {
             name: Some("secret-program".to_owned()),
+            user: Some("secret-u".to_owned()),
             process: Some(41),
             path: Some("/secret".to_owned()),
             ..Program::default()

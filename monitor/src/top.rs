@@ -19,6 +19,8 @@ const TEXT_AREA: Rect = Rect::new(0, 0, 100, 60);
 const PROBLEM_LINES_MAX: usize = 4;
 /// The kernel keeps this much of a name. Only escapes make it longer.
 const PROGRAM_WIDTH_MAX: usize = 15;
+/// As in top(1).
+const USER_WIDTH_MAX: usize = 8;
 /// An older snapshot is marked.
 const STALE_AFTER: Duration = Duration::from_secs(3);
 
@@ -152,18 +154,21 @@ fn node_table<'a>(snapshot: &Snapshot, width: usize) -> Table<'a> {
 fn program_table<'a>(snapshot: &Snapshot, width: usize) -> Table<'a> {
     let node = |program: &Program| short_name(&program.node, &snapshot.status.nodes, width / 8);
     let name = |program: &Program| tail(program.name.as_deref().unwrap_or("-"), PROGRAM_WIDTH_MAX);
-    // The path gets the width that these two columns do not need.
+    let user = |program: &Program| tail(program.user.as_deref().unwrap_or("-"), USER_WIDTH_MAX);
+    // The path gets the width that these three columns do not need.
     let widest = |title: &str, cell: &dyn Fn(&Program) -> String| {
         snapshot.usage.programs.iter().map(|program| Span::raw(cell(program)).width()).fold(title.len(), usize::max)
     };
     let node_width = widest("NODE", &node);
     let name_width = widest("PROGRAM", &name);
+    let user_width = widest("USER", &user);
     // The four columns of figures, and the gaps.
-    let subject_width = width.saturating_sub(node_width + name_width + 33);
+    let subject_width = width.saturating_sub(node_width + user_width + name_width + 34);
     let rows = snapshot.usage.programs.iter().map(|program| {
         let file = program.path.clone().unwrap_or_else(|| format!("inode {}", program.inode));
         [
             node(program),
+            user(program),
             name(program),
             or_dash(program.process.map(|pid| pid.to_string())),
             format!("{:.0}", program.requests),
@@ -174,6 +179,7 @@ fn program_table<'a>(snapshot: &Snapshot, width: usize) -> Table<'a> {
     });
     let columns = [
         ("NODE", length(node_width)),
+        ("USER", length(user_width)),
         ("PROGRAM", length(name_width)),
         ("PID", Length(7)),
         ("REQ/s", Length(6)),
@@ -300,7 +306,7 @@ mod tests {
         for part in [
             "[no reply for 3 s] /m: UNKNOWN, 1 node; 50 B free",
             "directory/hot",
-            "secret-program 41",
+            "secret-u secret-program 41",
             "directory/busy",
             "a (write)",
             "b 50% (for 2.5 s)",

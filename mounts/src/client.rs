@@ -108,6 +108,12 @@ impl Daemon {
         &self.registered.record.mounted_on
     }
 
+    /// The UUID of the volume.
+    #[must_use]
+    pub const fn volume_uuid(&self) -> Option<[u8; 16]> {
+        self.registered.record.volume
+    }
+
     /// The device or image of the volume.
     #[must_use]
     pub fn device(&self) -> &Path {

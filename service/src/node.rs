@@ -32,6 +32,8 @@ pub struct View {
     /// Requests to the volume may block through no fault of a service: a lease is suspended, a node is unreachable or
     /// being recovered, or the volume is frozen.
     pub is_stalled: bool,
+    /// Once this node has lost its disk for long: the peers that have theirs, and could take over if it resigned.
+    pub successors: Vec<NodeId>,
 }
 
 /// Access to the lock manager. Its events go to [`Locks::on_event`](crate::locks::Locks::on_event), possibly before
@@ -54,6 +56,10 @@ pub trait Node: Send + Sync {
 
     /// Says whether this node holds or requests the lock of a service. Only then does it need a long service deadline.
     fn set_runs_services(&self, runs_services: bool);
+
+    /// Kills the services and ends this node, whose uncommitted changes are lost. A node without its disk cannot demote
+    /// its glocks, so a service could not use its files on a peer otherwise.
+    fn resign(&self);
 
     /// The UUID of the volume. Definitions that were stored on another volume start no service.
     fn volume_id(&self) -> Option<String>;

@@ -147,6 +147,15 @@ impl Scheduler {
         None
     }
 
+    /// Whether this node owns a managed group that one of `successors` would run.
+    pub(crate) fn could_move_to(&self, successors: &[NodeId], input: &Input<'_>) -> bool {
+        input.peers.iter().filter(|peer| successors.contains(&peer.id)).any(|peer| {
+            let status = self.status(input);
+            let could_move = |group: &Group<'_>| group.is_on(input.own(&status)) && group.admits(*peer);
+            Group::all(input.catalog).iter().any(|group| could_move(group) && !self.is_held(group))
+        })
+    }
+
     /// Whether a member is unmanaged. After a hand-back this lasts until the supervisors have reported the state in
     /// which the operator has left the members, so that an outdated one restarts no dependent.
     fn is_held(&self, group: &Group<'_>) -> bool {

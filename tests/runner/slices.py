@@ -34,7 +34,7 @@ TESTS = {
     "losses-peers": "shared_memory",
     "membership-seeds": "cluster_sim::the_cluster_survives",
     "membership-rules": """adopted area cluster_models cluster_mutants cluster_sim decoders fences flight_recorder
-        incident_rules member membership_rules release_rules reservation_mutants reservation_replies
+        incident_rules member membership_rules power_rules release_rules reservation_mutants reservation_replies
         reservations stall_rules steady_reads""",
     "membership-nodes": "node_simulation",
     "membership-mutants": "node_mutants",

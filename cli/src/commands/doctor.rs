@@ -20,7 +20,7 @@ use crate::wrapping::fill;
 /// The printer indents a finding by up to two levels: below its volume, and below the word `findings`.
 const FINDINGS_INDENT: usize = 4;
 
-/// Check network, disk, fencing, identities, clocks, fstab and kernel, and list the faults on record
+/// Check nodes, services, network, disk, fencing, identities, clocks, fstab and kernel, and list the faults on record
 ///
 /// The volume may be mounted on this host or not. The command changes nothing and contacts only the addresses that the
 /// volume's nodes have published on the disk. It needs root. Run it on each host, because it sees only this host's
@@ -53,7 +53,12 @@ fn check_volume(out: &mut Printer, spec: &Path) -> anyhow::Result<bool> {
         ResolvedSpec::Mounted(daemon) => (daemon.device().to_owned(), Some(daemon)),
         ResolvedSpec::Device(path) => (path, None),
     };
-    let findings = examine(&path, daemon.as_ref(), judge_options)?;
+    let mut findings = examine(&path, daemon.as_ref(), judge_options)?;
+    let differences = daemon.as_ref().map(super::settings::fstab_differences).unwrap_or_default();
+    if !differences.is_empty() {
+        let detail = format!("The next mount would have {}.", differences.join(", and "));
+        findings.push(Finding::warning("fstab", detail, "Correct the line, or apply it with mount -o remount."));
+    }
     out.field("device", escape(path.as_os_str().as_encoded_bytes()))?;
     out.field("mounted_here", daemon.is_some())?;
     Ok(show(out, &findings)?)

@@ -8,7 +8,7 @@ use std::process::ExitCode;
 use anyhow::{Context, bail};
 use clap::Args;
 use control::activity::ContendedLock;
-use control::file_locks::{FileLocks, ProgramLock};
+use control::file_locks::{DeletedFile, FileLocks, ProgramLock};
 use control::{FileLock, LockCall, Locks, Wait, WaitingRequest};
 use monitor::top;
 use mounts::client::Daemon;
@@ -24,7 +24,8 @@ use crate::output::{Explained, Format, Printer, escape};
 ///
 /// 'file locks' lists the flock and fcntl locks of all nodes, with the contended files first. 'requests' lists the
 /// calls of this node's programs that have been pending for a second or more. 'waits' lists the filesystem's own locks
-/// (glocks) that this node is waiting for, and the nodes that hold them.
+/// (glocks) that this node is waiting for, and the nodes that hold them. 'deleted files' lists up to 24 programs of any
+/// node that keep the space of a deleted file in use.
 ///
 /// --top ranks the files that nodes take turns with instead: the nodes that hold each, the share of time that each node
 /// has waited for it (averaged over 10 s), and how often per second a peer has asked this node for it. --path shows
@@ -80,6 +81,9 @@ impl Run for LocksCommand {
         if out.is_json() {
             show_known_file_locks(&mut out, &locks.files)?;
         }
+        // Only root gets a reply, and only from a daemon of this release.
+        let deleted: Vec<DeletedFile> = daemon.reply_to(control::Command::DeletedFiles).unwrap_or_default();
+        show_deleted_files(&mut out, &deleted)?;
         show_waits(&mut out, &locks, &file_locks)?;
         out.finish()
     }
@@ -123,6 +127,18 @@ fn show_file_locks(out: &mut Printer, listing: &FileLocks) -> io::Result<()> {
         out.field("no_reply_from", Explained(nodes, "unreachable".to_owned()))?;
     }
     Ok(())
+}
+
+fn show_deleted_files(out: &mut Printer, files: &[DeletedFile]) -> io::Result<()> {
+    if files.is_empty() && !out.is_json() {
+        return Ok(());
+    }
+    let row = |DeletedFile { node, process, program, inode, path }: &DeletedFile| {
+        let [node, program, path] = [node, program, path].map(|text| json!(escape(text.as_bytes())));
+        vec![node, json!(process), program, json!(inode), path]
+    };
+    let rows: Vec<_> = files.iter().map(row).collect();
+    out.fitted_table("deleted_files", &["node", "process", "program", "inode", "path"], &rows)
 }
 
 /// The file locks of this node, and those of peers for which it is the lock master.

@@ -30,12 +30,14 @@ mod man;
 mod mkfs;
 mod monitor;
 mod mount;
+mod only_volume;
 mod quota;
 mod release;
 mod report;
 mod restart;
 mod scrub;
 mod service;
+mod settings;
 mod standby;
 mod status;
 mod sync;
@@ -69,6 +71,8 @@ pub(crate) const COMMANDS: &[Command] = &[
     Command::new::<events::Events>("events"),
     Command::new::<report::Report>("report"),
     Command::new::<monitor::Monitor>("monitor"),
+    Command::new::<settings::Get>("get"),
+    Command::new::<settings::Set>("set"),
     Command::new::<fence::Fence>("fence"),
     Command::new::<evict::Evict>("evict"),
     Command::new::<forget::Forget>("forget"),
@@ -136,7 +140,8 @@ impl Command {
     /// The description of the command under `name`.
     pub(crate) fn clap(&self, name: &'static str) -> clap::Command {
         let version = env!("CARGO_PKG_VERSION");
-        (self.arguments)(clap::Command::new(name)).version(version).disable_version_flag(self.called.is_empty())
+        let command = only_volume::describe((self.arguments)(clap::Command::new(name)));
+        command.version(version).disable_version_flag(self.called.is_empty())
     }
 }
 
@@ -193,22 +198,33 @@ pub(crate) fn main(arguments: Vec<OsString>) -> ExitCode {
                 Err(error) => refuse(&error, command.status_usage),
             }
         }
-        None => match lunfs().try_get_matches_from(&arguments) {
-            Ok(matches) => {
-                let found = matches.subcommand().and_then(|(name, matches)| {
-                    COMMANDS.iter().find(|command| command.name == name).map(|command| (command, matches))
-                });
-                // clap has already rejected a command line without a subcommand.
-                found.map_or(ExitCode::FAILURE, |(command, matches)| finish(command, "lunfs", matches))
-            }
-            Err(error) => {
-                let typed = arguments
-                    .iter()
-                    .skip(1)
-                    .find_map(|argument| COMMANDS.iter().find(|command| argument.to_str() == Some(command.name)));
-                refuse(&error, typed.map_or(2, |command| command.status_usage))
-            }
-        },
+        None => run_subcommand(arguments),
+    }
+}
+
+/// Runs the command that follows `lunfs`.
+fn run_subcommand(arguments: Vec<OsString>) -> ExitCode {
+    let lunfs = lunfs();
+    let mut words = arguments.iter().skip(1);
+    let typed = words.find_map(|word| COMMANDS.iter().find(|command| word.to_str() == Some(command.name)));
+    let status_usage = typed.map_or(2, |command| command.status_usage);
+    let arguments = match only_volume::insert(&lunfs, &arguments) {
+        Ok(completed) => completed.unwrap_or(arguments),
+        Err(error) => {
+            let name = typed.map_or("", |command| command.name);
+            eprintln!("lunfs {name}: a mount point or device is required: {error}");
+            return ExitCode::from(status_usage);
+        }
+    };
+    match lunfs.try_get_matches_from(arguments) {
+        Ok(matches) => {
+            let found = matches.subcommand().and_then(|(name, matches)| {
+                COMMANDS.iter().find(|command| command.name == name).map(|command| (command, matches))
+            });
+            // clap has already rejected a command line without a subcommand.
+            found.map_or(ExitCode::FAILURE, |(command, matches)| finish(command, "lunfs", matches))
+        }
+        Err(error) => refuse(&error, status_usage),
     }
 }
 

@@ -78,18 +78,15 @@ units of SIZE are powers of 1024 (512M, 1.5G, 2GB).
 Cluster:
   single             single-node mode; fails if another node has the
                      volume mounted
-  services           this node may run the services that are defined on
+  services, noservices
+                     this node may run the services that are defined on
                      the volume, as root; see 'lunfs service'
   node=NAME          name of this node (default: the host name)
   addr=IP            address at which peers reach this node; may be
                      repeated (default: all addresses of the host)
   port=PORT          TCP and UDP port (default: first free of 7450-7481)
-  dead_after=SECONDS how long a node may be silent on the disk and on the
-                     network before it is evicted; applies to all nodes
-                     (default: 7)
-  lease=SECONDS      how long a node works without renewing its disk
-                     heartbeat; applies to all nodes, and alone also sets
-                     dead_after (default: 2.5)
+  dead_after=SECONDS, lease=SECONDS
+                     change these settings for all nodes; see 'lunfs set'
   fence=METHOD       a fencing method for this node, in addition to the
                      volume's policy (see lunfs fence):
     auto             persistent reservations, if the disk supports them
@@ -137,8 +134,7 @@ Filesystem:
   data=writeback     do not order data writes; after a crash, a file may
                      contain stale data
   quota=off|account|on|quiet
-                     no quotas (default), track usage, enforce limits, or
-                     enforce limits without logging
+                     raise the quota mode of all nodes; see 'lunfs set'
   quota_quantum=SECONDS
                      interval between quota file updates (default: 60)
   suiddir, nosuiddir new files in a setuid directory that root does not own
@@ -146,12 +142,14 @@ Filesystem:
   norecovery, spectator
                      mount read-only without replaying journals; after a
                      crash the volume may appear corrupt (requires single)
-  errors=withdraw    after a failed write or corruption, fail all access with
+  errors=withdraw, errors=remount-ro
+                     after a failed write or corruption, fail all access with
                      EIO (default)
   commit=SECONDS     maximum time before changes are committed (default: 5)
 
 Monitoring:
   metrics=ADDR:PORT  serve the status page, /metrics and /healthz over HTTP
+  nometrics          do not serve them (default)
   metrics_token=FILE show file names on the status page to clients
                      that present the token in FILE
 
@@ -165,9 +163,11 @@ Daemon:
                      FUSE implementation (default: native; fuser requires
                      single)
   foreground         run in the foreground and log to standard error
-  remount            change ro, rw, the atime options, nosuid, nodev, noexec
-                     or sync (for file data) on an existing mount; changing
-                     any other option fails
+  remount            change ro, rw, the atime options, nosuid, nodev, noexec,
+                     sync (for file data), dead_after, lease or quota on an
+                     existing mount. Changing services, metrics, metrics_token
+                     or cache restarts the daemon, as 'lunfs restart' does.
+                     Changing any other option fails
   user, users        imply nosuid, nodev and noexec; root is still required
   owner, group       imply nosuid and nodev; root is still required
 
@@ -190,7 +190,13 @@ impl Run for MountCommand {
             return Ok(server::run_as_daemon(&request).into());
         }
         if request.options.remount {
-            return Ok(remount(&request).map_or_else(|error| report(&error, error.status()), |()| ExitCode::SUCCESS));
+            return Ok(match remount(&request, companion::replace) {
+                Ok(warnings) => {
+                    warn(&warnings);
+                    ExitCode::SUCCESS
+                }
+                Err(error) => report(&error, error.status()),
+            });
         }
         if is_mounted_by_link(&request) {
             eprintln!("{NAME}: the volume is already mounted on {}; its options are unchanged", self.dir.display());
@@ -215,7 +221,7 @@ impl Run for MountCommand {
             return Ok(failed(&error));
         }
         if !self.f {
-            warn_about_fencing(&self.dir);
+            warn_about_mount(&self.dir);
         }
         if self.v {
             println!("{NAME}: {} mounted on {}", self.spec.display(), self.dir.display());
@@ -246,9 +252,14 @@ impl MountCommand {
 }
 
 /// A mount without a control socket or a cluster area has nothing to report.
-fn warn_about_fencing(dir: &std::path::Path) {
-    let report = Daemon::of(dir).and_then(|daemon| daemon.fencing()).unwrap_or_default();
-    for line in report.problems.iter().chain(&report.warnings) {
+fn warn_about_mount(dir: &std::path::Path) {
+    let Ok(daemon) = Daemon::of(dir) else { return };
+    let report = daemon.fencing().unwrap_or_default();
+    warn(&[report.problems, report.warnings, daemon.settings().unwrap_or_default().warnings].concat());
+}
+
+fn warn(lines: &[String]) {
+    for line in lines {
         eprintln!("{NAME}: warning: {}", escape(line.as_bytes()));
     }
 }

@@ -7,7 +7,7 @@ use crate::area::{Layout, Seal};
 use crate::engine::stall::StallProbe;
 use crate::epoch::Epoch;
 use crate::id::{Generation, NodeId, Nonce, SlotNo, Span, Tick};
-use crate::times::{DeadAfter, Lease};
+use crate::times::{DeadAfter, Drain, Lease};
 
 /// The configuration of an engine.
 #[derive(Debug, Clone)]
@@ -117,6 +117,17 @@ impl std::fmt::Display for FenceMethodKind {
     }
 }
 
+/// The state of a machine, as a fence agent reports it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum PowerState {
+    /// It runs, or is paused.
+    On,
+    /// It is off.
+    Off,
+    /// The agent has failed, or its reply would not be reliable.
+    Unknown,
+}
+
 /// Why this node has lost its membership.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum MembershipLossReason {
@@ -219,7 +230,7 @@ pub enum Input {
         epoch: u64,
     },
     /// The reply to [`Output::Evicted`]: the lease gate is closed permanently, and every write that passed it has
-    /// completed. If one failed, it may reach the disk late, so [`drain`](crate::times::Times::drain) must have passed
+    /// completed. If one failed, it may reach the disk late, so [`drain`](super::Engine::drain) must have passed
     /// since.
     Drained,
     /// The fencing method that [`Output::Fence`] requested has finished.
@@ -231,6 +242,19 @@ pub enum Input {
         /// Whether it succeeded, so that the victim certainly submits no more writes.
         is_confirmed: bool,
     },
+    /// The reply to [`Output::AskPower`]. The driver also reports `On`, before [`Input::Fenced`], if the agent has found
+    /// the machine on when it powered it off.
+    Power {
+        /// The incarnation that the machine ran.
+        node: NodeId,
+        /// The state of the machine.
+        state: PowerState,
+    },
+    /// The configuration of the fence agent has changed. The reply to a question in flight must be `Unknown`.
+    AgentChanged,
+    /// This node has lost the disk, and asks its peers to evict it. Its lease gate must be closed permanently, and its
+    /// services must have stopped. Writes may be in flight; [`Input::Leave`] follows when they have completed.
+    Resign,
     /// The reply to [`Output::AskGone`]: the process has exited. The engine waits the drain time for its late writes.
     Gone {
         /// The incarnation that the process ran.
@@ -260,6 +284,8 @@ pub enum Input {
     SetLease(Lease),
     /// The operator changes the volume's `dead_after`.
     SetDeadAfter(DeadAfter),
+    /// The operator changes the volume's drain time. `None` restores the one that derives from the lease.
+    SetDrain(Option<Drain>),
     /// Whether this node runs services. They get more than the lease from the next heartbeat on.
     RunsServices(bool),
     /// Whether a network interface through which this node has reached its peers is up.
@@ -364,6 +390,14 @@ pub enum Output {
         /// The fencing method.
         method: FenceMethodKind,
         /// The victim's node descriptor.
+        descriptor: NodeDescriptor,
+    },
+    /// Ask the fence agent for the state of a peer's machine, then report [`Input::Power`]. Do not change that state: no
+    /// eviction has been decided.
+    AskPower {
+        /// The peer.
+        node: NodeId,
+        /// Its node descriptor.
         descriptor: NodeDescriptor,
     },
     /// Check whether the process of a same-host peer has exited. Report [`Input::Gone`] if that is certain, and nothing

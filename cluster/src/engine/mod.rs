@@ -25,11 +25,13 @@
 //! | | `releases` | The refusal of nodes of unsupported releases |
 //! | | `paxos` | The vote on that epoch through this node's register |
 //! | | `partition` | The members that survive a network failure |
+//! | | `settings` | The volume's `dead_after` and drain time |
 //! | | `stall` | How long a stalled node is tolerated, and the deadline for its services |
 //! | | `resume` | An evicted but unfenced node continues as a new incarnation |
 //! | `fencing` | `actions` | Fencing methods that the driver performs |
 //! | | `confirmations` | Fencing confirmations that follow from observation alone |
 //! | | `incarnations` | Incarnations on this host that are known to have ended |
+//! | | `power` | Early eviction of a node whose machine is off |
 //! | | `stop_reports` | Confirmations from a node that has lost the disk but not the network |
 //! | `reports` | `recorder` | The event log on the disk |
 //! | | `notice` | Events for the driver |
@@ -60,6 +62,7 @@ pub use reports::status;
 
 use crate::area::descriptor::{Fences, NodeDescriptor};
 use crate::area::heartbeat::TieBreakFlags;
+use crate::area::tolerance::Settings;
 use crate::epoch::Epoch;
 use crate::id::{NodeId, Nonce, Span, Tick};
 use crate::times::{Lease, Times};
@@ -134,6 +137,7 @@ pub struct Engine {
     has_transferred_locks: bool,
     incarnations: fencing::incarnations::EndedIncarnations,
     evidence: fencing::confirmations::Evidence,
+    machines: fencing::power::Machines,
     stop_reports: fencing::stop_reports::StopReports,
     /// The sector of this node's join request, while that still has to be withdrawn.
     request_to_withdraw: Option<u16>,
@@ -151,6 +155,7 @@ pub struct Engine {
     partition: partition::Partition,
     tie_break: TieBreakFlags,
     recorder: reports::recorder::EventRecorder,
+    settings: Settings,
     stall: stall::StallState,
     resume: resume::Resume,
     steady: steady::Steady,
@@ -185,6 +190,7 @@ impl Engine {
             has_transferred_locks: false,
             incarnations: fencing::incarnations::EndedIncarnations::default(),
             evidence: fencing::confirmations::Evidence::default(),
+            machines: fencing::power::Machines::default(),
             stop_reports: fencing::stop_reports::StopReports::default(),
             request_to_withdraw: None,
             recovering: BTreeSet::new(),
@@ -198,6 +204,7 @@ impl Engine {
             partition: partition::Partition::default(),
             tie_break: TieBreakFlags::default(),
             recorder: reports::recorder::EventRecorder::default(),
+            settings: Settings::default(),
             stall: stall::StallState::default(),
             resume: resume::Resume::None,
             steady: steady::Steady::default(),
@@ -250,6 +257,9 @@ impl Engine {
             Input::Fenced { victim, method, is_confirmed: succeeded } => {
                 self.handle_fence_result(victim, method, succeeded, now)
             }
+            Input::Power { node, state } => self.handle_power_state(node, state, now),
+            Input::AgentChanged => self.machines.forget_replies(),
+            Input::Resign => self.resign(now),
             Input::Gone { node } => self.incarnations.record_queried_exit(node, now),
             Input::Exited { node, in_doubt } => {
                 self.incarnations.record_exit(node, in_doubt, now);
@@ -265,6 +275,7 @@ impl Engine {
             Input::ConfirmDead { slot, generation } => self.confirm_dead(slot, generation, now),
             Input::SetLease(lease) => self.requested_lease = Some(lease),
             Input::SetDeadAfter(dead_after) => self.set_dead_after(dead_after, now),
+            Input::SetDrain(drain) => self.set_drain(drain, now),
             Input::RunsServices(runs) => self.set_runs_services(runs, now),
             Input::HasLink(has_link) => self.tie_break.lacks_link = !has_link,
             Input::Unmounting => self.tie_break.is_unmounting = true,
@@ -384,6 +395,7 @@ impl Engine {
         self.recorder.begin_incarnation();
         self.stall.begin_incarnation();
         self.fencing = fencing::actions::FencingState::default();
+        self.machines = fencing::power::Machines::default();
         self.stop_reports = fencing::stop_reports::StopReports::default();
         self.partition = partition::Partition::default();
         self.recovering.clear();
@@ -506,6 +518,7 @@ impl Engine {
         self.recovered.retain(is_victim);
         self.fencing.retain(is_victim);
         self.incarnations.prune(epoch);
+        self.machines.prune(epoch);
         self.stop_reports.prune(epoch);
         if self.requested_lease == Some(epoch.lease) {
             self.requested_lease = None;

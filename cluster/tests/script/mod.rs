@@ -4,6 +4,7 @@
 pub mod bootstrap;
 pub mod join_requests;
 pub mod missed_eviction;
+pub mod power;
 pub mod slots;
 pub mod stalls;
 pub mod steady;

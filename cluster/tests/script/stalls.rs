@@ -11,7 +11,7 @@ use super::{Script, WriteKind, WriteOutcome, config, member, recoverer_of};
 /// A name, and the scenario.
 pub type Scenario = (&'static str, fn() -> bool);
 
-pub const ALL: [Scenario; 17] = [
+pub const ALL: [Scenario; 18] = [
     ("a victim that misses its eviction", victim_misses_its_eviction),
     ("a reply during the vote", reply_during_the_vote),
     ("a newcomer beside an isolated member", newcomer_beside_isolated_member),
@@ -29,6 +29,7 @@ pub const ALL: [Scenario; 17] = [
     ("a successor that never reclaims", successor_never_reclaims),
     ("a removed watchdog", removed_watchdog),
     ("a stalled node with a write in flight", stalled_with_write_in_flight),
+    ("a stall of all nodes", resigns_in_common_stall),
 ];
 
 /// Adds a node that runs services.
@@ -310,4 +311,14 @@ fn stalled_with_write_in_flight() -> bool {
     script.run_until("it resumes", |script| script.has_lease(1));
     stall_disk(&mut script, 1);
     !is_powered_off(&mut script, victim)
+}
+
+fn resigns_in_common_stall() -> bool {
+    let mut script = cluster(2, reserving);
+    stall_disk(&mut script, 0);
+    stall_disk(&mut script, 1);
+    (0..600).any(|_| {
+        script.run(100);
+        script.nodes.iter().any(|node| !node.engine.successors(script.now).is_empty())
+    })
 }

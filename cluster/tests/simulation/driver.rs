@@ -184,6 +184,10 @@ impl Simulation {
                 let pid = descriptor.host.pid;
                 self.schedule(soon, Event::Fence { machine, process: number, victim, method, pid });
             }
+            Output::AskPower { node, descriptor } => {
+                let soon = now + self.rng.within(5 * MS..700 * MS);
+                self.schedule(soon, Event::AskPower { machine, process: number, node, pid: descriptor.host.pid });
+            }
             Output::AskGone { node, descriptor } => {
                 self.schedule(now, Event::PollExit { machine, process: number, node, pid: descriptor.host.pid });
             }
@@ -330,6 +334,7 @@ impl Simulation {
             self.input(machine, number, Input::Recovered { victim });
         }
         self.check_registration(machine, number);
+        self.resign_if_due(machine, number);
         self.report_if_drained(machine);
         let next = self.now + self.rng.within(60 * MS..150 * MS);
         self.schedule(next, Event::Work { machine, process: number });

@@ -137,7 +137,12 @@ impl Simulation {
                     }
                 }
             }
-            Fault::LoseDisk => self.machines[machine].path.cut_until = until,
+            Fault::LoseDisk => {
+                self.machines[machine].path.cut_until = until;
+                if let Some(process) = self.machines[machine].process.as_mut().filter(|_| other != machine) {
+                    process.resigns_until = until;
+                }
+            }
             Fault::AllLoseDisk => {
                 for machine in &mut self.machines {
                     machine.path.cut_until = until;

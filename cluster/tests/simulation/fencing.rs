@@ -1,11 +1,22 @@
 //! Simulates the fencing methods, which sometimes fail.
 
-use cluster::engine::io::{FenceMethodKind, Input};
+use cluster::engine::io::{FenceMethodKind, Input, PowerState};
 use cluster::id::NodeId;
 
 use super::{Event, MS, Simulation};
 
 impl Simulation {
+    /// Samples the state of the machine that ran process `pid`. It may change before the reply arrives.
+    pub(super) fn report_power(&mut self, machine: usize, number: u64, node: NodeId, pid: u32) {
+        let state = match self.machine_of.get(&u64::from(pid)).filter(|_| self.rng.permille(850)) {
+            Some(asked) if self.now < self.machines[*asked].down_until => PowerState::Off,
+            Some(_) => PowerState::On,
+            None => PowerState::Unknown,
+        };
+        let soon = self.now + self.rng.within(MS..700 * MS);
+        self.schedule(soon, Event::Deliver { machine, process: number, input: Input::Power { node, state } });
+    }
+
     pub(super) fn fence(&mut self, machine: usize, number: u64, victim: NodeId, method: FenceMethodKind, pid: u32) {
         if self.process(machine, number).is_none_or(|process| process.is_exiting) {
             return;

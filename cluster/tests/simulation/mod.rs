@@ -84,6 +84,7 @@ enum Event {
     Resume { machine: usize, process: u64 },
     Watchdog { machine: usize },
     Fence { machine: usize, process: u64, victim: NodeId, method: FenceMethodKind, pid: u32 },
+    AskPower { machine: usize, process: u64, node: NodeId, pid: u32 },
     PollExit { machine: usize, process: u64, node: NodeId, pid: u32 },
     Fault,
 }
@@ -144,7 +145,7 @@ pub struct Simulation {
 impl Simulation {
     /// How long a write may take to reach the disk after its machine was reset, or after it was reported as failed.
     pub fn drain(&self) -> Us {
-        self.shortest.times().drain().0 * 95 / 100
+        self.shortest.times().default_drain().0 * 95 / 100
     }
 
     fn schedule(&mut self, when: Us, event: Event) {
@@ -212,6 +213,7 @@ impl Simulation {
             Event::Resume { machine, process } => self.resume(machine, process),
             Event::Watchdog { machine } => self.watchdog(machine),
             Event::Fence { machine, process, victim, method, pid } => self.fence(machine, process, victim, method, pid),
+            Event::AskPower { machine, process, node, pid } => self.report_power(machine, process, node, pid),
             Event::PollExit { machine, process, node, pid } => self.poll_exit(machine, process, node, pid),
             Event::Fault => self.inject_fault(),
         }

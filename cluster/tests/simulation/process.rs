@@ -62,6 +62,8 @@ pub struct Process {
     pub service_deadline: Tick,
     /// That deadline has passed at some time.
     pub has_stopped_services: bool,
+    /// Until this time, it has a service that a peer could take over.
+    pub resigns_until: Us,
     pub resuming: Option<Resuming>,
 }
 
@@ -97,6 +99,7 @@ impl Process {
             services: None,
             service_deadline: Tick(0),
             has_stopped_services: false,
+            resigns_until: 0,
             resuming: None,
         }
     }

@@ -54,6 +54,14 @@ pub enum HelperError {
         #[source]
         source: Box<ControlError>,
     },
+    /// A setting of the node needs a new daemon or monitor, which could not be started.
+    #[error("{}: remount failed: {cause}", target.display())]
+    NotApplied {
+        /// The mount point.
+        target: PathBuf,
+        /// The reason.
+        cause: String,
+    },
     /// A remount tried to change an option that is fixed at mount time.
     #[error("{}: option '{asked}' cannot be changed by a remount{}; omit it, or unmount and mount again",
         target.display(), there.as_ref().map_or_else(String::new, |there| format!(" (currently {there})")))]

@@ -36,6 +36,7 @@ use tokio::net::UnixStream;
 use tokio::time::timeout;
 
 use crate::server::copies::TreeCopies;
+use crate::server::deleted_files::DeletedFiles;
 use crate::server::directory_locks::DirectoryLocks;
 use crate::server::events::program;
 use crate::server::faults::FaultPublisher;
@@ -45,9 +46,11 @@ use crate::server::mount_watch::MountWatch;
 use crate::server::restart::DaemonRestart;
 use crate::server::scrub::ScrubRunner;
 use crate::server::services::MountServices;
+use crate::server::settings::VolumeSettings;
 use crate::server::usage::UsageMeter;
 use crate::server::{activity, quota_usage, roster, symptoms, trees};
 use crate::system::settings::Settings;
+use crate::system::volume_settings::Change;
 
 /// How long an unprivileged client may take to send a request or to read the reply. It occupies one of the limited
 /// connections meanwhile.
@@ -93,6 +96,9 @@ pub(crate) struct ControlServer {
     /// The file of the event program's runner. Present if `cluster` is.
     pub(crate) runner_file: Option<PathBuf>,
     pub(crate) lock_lister: LockLister,
+    pub(crate) deleted_files: DeletedFiles,
+    /// See [`control::settings::Settings::warnings`].
+    pub(crate) mount_warnings: Vec<String>,
     pub(crate) usage: UsageMeter,
     pub(super) guardian: Weak<GuardianHandle>,
     /// See [`super::dependents::list_of`].
@@ -207,6 +213,24 @@ impl ControlServer {
                 let mount_point = is_root.then_some(self.mounted_on.as_path());
                 reply(self.lock_lister.all(self.cluster()?, inode, blocked, mount_point).await)
             }
+            Command::DeletedFiles => {
+                let mut files = self.deleted_files.all(self.cluster()?).await;
+                for file in files.iter_mut().filter(|file| !file.path.is_empty()) {
+                    file.path = activity::full_path(&self.mounted_on, file.path.as_bytes());
+                }
+                reply(files)
+            }
+            Command::Settings => reply(self.volume_settings().report(&self.settings, self.mount_warnings.clone())),
+            Command::Set { assignments, are_options } => {
+                let change = Change::parse(&assignments).map_err(|error| ErrorReply::new(Errno::INVAL, error))?;
+                let settings = self.volume_settings();
+                let warnings = match are_options {
+                    true => settings.apply_options(change).await,
+                    false => settings.set(change).await.map(|()| Vec::new())?,
+                };
+                reply(settings.report(&self.settings, warnings))
+            }
+            Command::RecountQuotas => reply(self.volume_settings().recount_quotas().await?),
             Command::Quotas => {
                 let late = || ErrorReply::new(Errno::TIMEDOUT, "the volume is blocked; see 'lunfs status'");
                 reply(self.until_unmounting(quota_usage::fullest(&self.fs)).await?.ok_or_else(late)?)
@@ -344,6 +368,10 @@ impl ControlServer {
     fn cluster(&self) -> Result<&ClusterHandle, ErrorReply> {
         let none = "this mount is not a cluster member: the volume has no cluster area (see 'lunfs adopt'), or the mount does not write to the device";
         self.cluster.as_ref().ok_or_else(|| ErrorReply::new(Errno::OPNOTSUPP, none))
+    }
+
+    fn volume_settings(&self) -> VolumeSettings {
+        VolumeSettings { fs: Arc::clone(&self.fs), cluster: self.cluster.clone() }
     }
 
     fn directory_locks(&self) -> Result<&DirectoryLocks, ErrorReply> {

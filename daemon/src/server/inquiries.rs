@@ -14,6 +14,7 @@ use node::runtime::ClusterHandle;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+use super::deleted_files::DeletedFiles;
 use super::file_locks::LockLister;
 use super::peer_losses::LossReply;
 use super::usage::UsageMeter;
@@ -37,6 +38,8 @@ pub(super) enum Inquiry {
     Turn(TurnRequest),
     /// The reply is a [`LossReply`].
     Losses { rewritten: Vec<Rewrite>, check: Option<SyncCheck> },
+    /// The reply is that of [`DeletedFiles::own`].
+    DeletedFiles,
 }
 
 /// Answers the inquiries of peers from now on.
@@ -46,6 +49,7 @@ pub(super) fn answer(
     tracker: Option<&Arc<Tracker>>,
     locks: LockLister,
     usage: UsageMeter,
+    deleted_files: DeletedFiles,
 ) {
     let tracker = tracker.map(Arc::downgrade).unwrap_or_default();
     let fs = Arc::downgrade(fs);
@@ -54,6 +58,7 @@ pub(super) fn answer(
     cluster.answer_inquiries(move |request| {
         let reply = match serde_json::from_slice(request) {
             Ok(Inquiry::Usage) => serde_json::to_vec(&usage.own(id.clone())),
+            Ok(Inquiry::DeletedFiles) => serde_json::to_vec(&deleted_files.own()),
             Ok(Inquiry::Paths { inodes }) => serde_json::to_vec(&paths(&fs, &inodes)),
             Ok(Inquiry::Losses { rewritten, check }) => {
                 serde_json::to_vec(&LossReply::of(tracker.upgrade().as_deref(), &rewritten, check))

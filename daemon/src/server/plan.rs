@@ -2,7 +2,6 @@
 
 use std::path::PathBuf;
 
-use cluster::times::{DeadAfter, Lease};
 use fuse_mount::coherence::CacheMode;
 use mounts::{mountinfo, target};
 use node::runtime::Durable;
@@ -15,6 +14,7 @@ use crate::error::DaemonError;
 use crate::guardian::successor;
 use crate::system::leftover;
 use crate::system::options::Options;
+use crate::system::remounted::RemountedOptions;
 
 /// How a daemon gets its FUSE connection.
 #[derive(Clone, Copy)]
@@ -49,14 +49,13 @@ pub(super) struct MountPlan<'a> {
     pub(super) mode: CacheMode,
     /// A read-only mount of a VHDX file without live nodes does not join, because that would write heartbeats.
     pub(super) defers_joining: bool,
-    /// The lease and `dead_after` that this mount sets for the whole cluster.
-    pub(super) times: Option<(Lease, DeadAfter)>,
 }
 
 impl<'a> MountPlan<'a> {
     pub(super) fn new(request: &MountRequest, role: DaemonRole<'a>) -> Result<Self, DaemonError> {
         let paths = MountPaths::resolve(request, role)?;
-        let requested = &request.options;
+        let remounted = paths.volume_uuid.map(|volume| RemountedOptions::of(volume, &paths.target).read());
+        let requested = &request.options.clone().followed_by(&remounted.unwrap_or_default())?;
         let checkpoint = vhdx::checkpoint_warning(&paths.device, requested.fs.read_only);
         for warning in checkpoint.into_iter().chain(requested.warning()) {
             tracing::warn!("{warning}");
@@ -80,7 +79,6 @@ impl<'a> MountPlan<'a> {
                 (false, false) => CacheMode::Cached,
             },
             defers_joining,
-            times: options.identity.lease.zip(options.dead_after),
             options,
         })
     }

@@ -17,6 +17,7 @@ use super::attach::{Attached, log_start, start_tracking, watch_peers};
 use super::control::ControlServer;
 use super::control_socket::ControlSocket;
 use super::copies::TreeCopies;
+use super::deleted_files::DeletedFiles;
 use super::dependents;
 use super::directory_locks::DirectoryLocks;
 use super::events::EventTasks;
@@ -35,6 +36,7 @@ use super::usage::UsageMeter;
 use super::volume::MountedVolume;
 use crate::guardian::claim::ClaimStore;
 use crate::guardian::link::Message;
+use crate::system::remounted::RemountedOptions;
 use crate::system::{settings, utab};
 
 pub(super) struct ActiveMount {
@@ -131,12 +133,17 @@ impl ActiveMount {
         scrubber.start_after_revert(runtime);
         let lock_lister = LockLister::new(volume);
         let usage = UsageMeter::new(&volume.fs, &attached.session.in_flight(), &scrubber);
+        let deleted_files = DeletedFiles::new(&volume.fs, fs);
         if let Some(cluster) = volume.cluster() {
-            super::inquiries::answer(&cluster, &volume.fs, tracker.as_ref(), lock_lister.clone(), usage.clone());
+            let (locks, deleted) = (lock_lister.clone(), deleted_files.clone());
+            super::inquiries::answer(&cluster, &volume.fs, tracker.as_ref(), locks, usage.clone(), deleted);
             if let Some(tracker) = tracker.as_ref().filter(|_| volume.mode.is_shared()) {
                 let recorded = RecordedLosses::new(cluster.area(), runtime.handle().clone(), &volume.fs);
                 super::peer_losses::follow(cluster, tracker, recorded);
             }
+        }
+        if matches!(plan.role, DaemonRole::First) {
+            RemountedOptions::of(volume.fs.uuid(), &plan.paths.target).remove();
         }
         let record = Record {
             pid: std::process::id(),
@@ -175,6 +182,8 @@ impl ActiveMount {
                 roster,
                 stopped_units,
                 lock_lister,
+                deleted_files,
+                mount_warnings: volume.warnings.clone(),
                 usage,
                 runner_file: events.map(|events| events.runner_file.clone()),
                 guardian: guardian.as_ref().map(Arc::downgrade).unwrap_or_default(),

@@ -9,7 +9,7 @@ use control::usage::{DiskUsage, Program, Usage};
 use fs_core::fs::Fs;
 use fs_core::glock::service::{Kind, Name};
 use fs_core::stats::Io;
-use fuse::accounting::Account;
+use fuse::accounting::{Account, ProgramKey};
 use fuse::{FuseNodeId, InFlightRequests};
 use node::runtime::ClusterHandle;
 use parking_lot::Mutex;
@@ -130,9 +130,10 @@ fn disk_usage(id: String, before: Io, after: Io, seconds: f64) -> DiskUsage {
     DiskUsage { id, requests: requests / seconds, seconds: latency }
 }
 
-fn program(fs: &Fs, name: &str, account: &Account, seconds: f64) -> Program {
+fn program(fs: &Fs, (name, user): &ProgramKey, account: &Account, seconds: f64) -> Program {
     let mut program = Program {
-        name: Some(name.to_owned()),
+        name: Some(name.to_string()),
+        user: user.map(|id| id.to_string()),
         requests: account.requests as f64 / seconds,
         bytes: account.bytes as f64 / seconds,
         wait: account.calls.iter().map(|call| call.time.as_secs_f64()).sum::<f64>() / seconds,

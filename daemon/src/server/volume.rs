@@ -21,8 +21,10 @@ use tokio::sync::watch;
 
 use super::corruption::CorruptionFlag;
 use super::plan::{DaemonRole, MountPaths, MountPlan};
+use super::settings::{VolumeSettings, apply_time_options};
 use crate::error::DaemonError;
 use crate::guardian::link::CacheNote;
+use crate::system::volume_settings::Change;
 
 /// A volume that can serve requests.
 pub(super) struct MountedVolume {
@@ -39,6 +41,8 @@ pub(super) struct MountedVolume {
     /// Becomes true when this daemon must exit and be replaced, as after an eviction.
     pub(super) lost: Option<watch::Receiver<bool>>,
     pub(super) corruption: Arc<CorruptionFlag>,
+    /// Where the options and the volume's settings differ.
+    pub(super) warnings: Vec<String>,
 }
 
 impl MountedVolume {
@@ -87,7 +91,10 @@ impl MountedVolume {
         };
         let device = cluster_node.as_ref().map_or(device, ClusterNode::device);
         let cluster = cluster_node.as_ref().map(ClusterNode::cluster_handle);
-        let corruption = Arc::new(CorruptionFlag::new(Arc::clone(&device), fs_options.replay, cluster));
+        // The operator may have changed the settings since the first daemon has applied its options.
+        let change = Change::of_options(&plan.options);
+        let of_times = cluster.as_ref().filter(|_| !is_successor).and_then(|it| apply_time_options(it, change.times));
+        let corruption = Arc::new(CorruptionFlag::new(Arc::clone(&device), fs_options.replay, cluster.clone()));
         let flag = Arc::clone(&corruption);
         let disk = SysfsEntry::of(path);
         let remounts_after = async move |cause: FsError| {
@@ -112,7 +119,9 @@ impl MountedVolume {
             mounted.map_err(|source| not_mounted(path, source))?.ok_or(DaemonError::Node(MountError::Interrupted))?;
         corruption.warn_if_set().await;
         tokio::spawn(Arc::clone(&corruption).watch(Arc::clone(&fs)));
-        Ok(Self { fs, device, frontend, cache_note, mode, cluster_node, single_node, lost, corruption })
+        let of_quota = VolumeSettings { fs: Arc::clone(&fs), cluster }.start(change.quota, !is_successor).await;
+        let warnings = of_times.into_iter().chain(of_quota).collect();
+        Ok(Self { fs, device, frontend, cache_note, mode, cluster_node, single_node, lost, corruption, warnings })
     }
 
     pub(super) fn cluster(&self) -> Option<ClusterHandle> {
@@ -148,10 +157,7 @@ async fn join(
     if volume.is_some_and(|volume| volume != superblock.uuid) {
         return Err(DaemonError::AnotherVolume { device: path.clone(), target: target.clone() });
     }
-    let identity = plan.options.identity.clone().with_device(path);
-    // A lease in the identity would set `dead_after` as well.
-    let lease = identity.lease.filter(|_| plan.times.is_none());
-    let identity = linux::Identity { ended: Some(ended), lease, ..identity };
+    let identity = linux::Identity { ended: Some(ended), ..plan.options.identity.clone().with_device(path) };
     let copies = copies::CopyCheck::before_joining(device, path, frontend.durable(), !fs_options.read_only).await?;
     let cluster_node = if plan.options.single {
         keep_out(device, &identity, fs_options, Some(frontend)).await?
@@ -162,9 +168,6 @@ async fn join(
         && let Err(error) = copies.after_joining().await
     {
         return leave_and_fail(cluster_node, error.into()).await;
-    }
-    if let (Some(cluster_node), Some((lease, dead_after))) = (&cluster_node, plan.times) {
-        cluster_node.set_times(lease, dead_after);
     }
     if let (Some(cluster_node), DaemonRole::Successor(takeover)) = (&cluster_node, plan.role) {
         super::recorder::record_as_member(&cluster_node.cluster_handle(), &takeover.ledger, target).await;

@@ -3,6 +3,8 @@
 pub(crate) mod anchor;
 pub(crate) mod leftover;
 pub mod options;
+pub(crate) mod remounted;
 pub mod secret_option;
-pub(crate) mod settings;
+pub mod settings;
 pub(crate) mod utab;
+pub mod volume_settings;

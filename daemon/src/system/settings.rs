@@ -1,13 +1,14 @@
-//! Lists the *settings* of a mount: the options that are fixed until the unmount. A remount may repeat them, but not
-//! change them.
+//! Lists the *settings* of a mount: the options other than the kernel's flags. A remount can change those of the
+//! volume and some of the node. It may repeat the others, but not change them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::options::table::{Record, Syntax, TABLE};
 use super::options::{Options, without_secrets};
+use super::volume_settings::{Change, OF_NODE, OF_VOLUME};
 
 /// Maps the name of each setting to the option that selects its value.
-pub(crate) type Settings = BTreeMap<String, String>;
+pub type Settings = BTreeMap<String, String>;
 
 /// All settings of a mount with these options. A setting that is absent has its default value.
 #[must_use]
@@ -27,21 +28,58 @@ pub(crate) fn of(options: &Options) -> Settings {
     recorded.collect()
 }
 
-/// The first option in `requested` that would change a setting: the requested option, and the current one if there is
+/// The options in `options` that change the volume, as [`Change::parse`] takes them.
+pub(crate) fn assignments(options: &Options) -> Vec<String> {
+    let mut recorded = of(options);
+    let given = OF_VOLUME.into_iter().filter(|name| options.given_for(name).next().is_some());
+    given.filter_map(|name| recorded.remove(name)).collect()
+}
+
+/// The options that select the settings [`OF_NODE`], after `requested` has changed the `current` ones.
+pub(crate) fn node_options(requested: &Options, current: &Settings) -> String {
+    let kept = OF_NODE.iter().filter_map(|name| current.get(*name));
+    let given = requested.given.iter().filter(|(name, _)| OF_NODE.contains(name)).map(|(_, option)| option);
+    kept.chain(given).fold("noservices,nometrics".to_owned(), |list, option| format!("{list},{option}"))
+}
+
+/// How a mount with `options` would differ from the `current` one, and from the settings that are `in_force`.
+#[must_use]
+pub fn differences(options: &Options, current: &Settings, in_force: &control::settings::Settings) -> Vec<String> {
+    let wanted = of(options);
+    let names: BTreeSet<&String> = wanted.keys().chain(current.keys()).collect();
+    let of_mount = names.into_iter().filter(|name| !OF_VOLUME.contains(&name.as_str())).filter_map(|name| {
+        let (asked, there) = change_of(name, &wanted, current)?;
+        let asked = if wanted.contains_key(name) { asked } else { format!("no {name}") };
+        Some(format!("{asked} instead of {}", there.unwrap_or_else(|| format!("no {name}"))))
+    });
+    let of_volume = assignments(options).into_iter().filter_map(|asked| {
+        let (name, _) = asked.split_once('=')?;
+        let there = format!("{name}={}", in_force.value(name)?);
+        let parse = |word: &String| Change::parse(std::slice::from_ref(word));
+        (parse(&asked) != parse(&there)).then(|| format!("{asked} instead of {there}"))
+    });
+    of_mount.chain(of_volume).collect()
+}
+
+/// The first option in `requested` that would change a setting for which `is_examined`: the requested option, and the current one if there is
 /// any. Both are for a message, so they lack the options of a fence agent.
 #[must_use]
-pub(crate) fn first_change(requested: &Options, current: &Settings) -> Option<(String, Option<String>)> {
+pub(crate) fn first_change(
+    requested: &Options,
+    current: &Settings,
+    is_examined: impl Fn(&str) -> bool,
+) -> Option<(String, Option<String>)> {
     let wanted = of(requested);
     let given: BTreeSet<&str> = requested.given.iter().map(|(setting, _)| *setting).collect();
-    given.iter().find_map(|name| {
-        let wanted = wanted.get(*name);
-        let current = current.get(*name);
-        // mount(8) quotes a context for some of its calls and not for others.
-        let unquoted = |option: Option<&String>| option.map(|option| option.replace('"', ""));
-        let shown = |option: &String| if *name == "fence" { without_secrets(option) } else { option.clone() };
-        (unquoted(wanted) != unquoted(current))
-            .then(|| (wanted.map_or_else(|| (*name).to_owned(), shown), current.map(shown)))
-    })
+    given.into_iter().filter(|name| is_examined(name)).find_map(|name| change_of(name, &wanted, current))
+}
+
+fn change_of(name: &str, wanted: &Settings, current: &Settings) -> Option<(String, Option<String>)> {
+    let (wanted, current) = (wanted.get(name), current.get(name));
+    // mount(8) quotes a context for some of its calls and not for others.
+    let unquoted = |option: Option<&String>| option.map(|option| option.replace('"', ""));
+    let shown = |option: &String| if name == "fence" { without_secrets(option) } else { option.clone() };
+    (unquoted(wanted) != unquoted(current)).then(|| (wanted.map_or_else(|| name.to_owned(), shown), current.map(shown)))
 }
 
 #[cfg(test)]
@@ -50,6 +88,19 @@ mod tests {
 
     fn parse(list: &str) -> Options {
         Options::parse(&[list], false).unwrap()
+    }
+
+    fn first_change(requested: &Options, current: &Settings) -> Option<(String, Option<String>)> {
+        super::first_change(requested, current, |_| true)
+    }
+
+    #[test]
+    fn a_remount_keeps_the_settings_of_a_node_that_it_does_not_name() {
+        let first = parse("services,metrics=:1,metrics_token=/a,cache=32M,commit=9");
+        let after = |list| of(&first.clone().followed_by(&node_options(&parse(list), &of(&first))).unwrap());
+        assert_eq!(after("ro"), of(&first));
+        assert_eq!(after("noservices,metrics=:2"), of(&parse("metrics=:2,metrics_token=/a,cache=32M,commit=9")));
+        assert_eq!(after("nometrics,cache=64M"), of(&parse("services,cache=64M,commit=9")));
     }
 
     #[test]

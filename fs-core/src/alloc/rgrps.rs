@@ -568,6 +568,19 @@ impl Rgrps {
         Ok(unlinked.into_iter().filter_map(|index| InodeNo::new(group.location.block_at(index).0)).collect())
     }
 
+    /// The blocks of the dinodes in group `number`, unlinked ones included.
+    pub(crate) async fn dinodes(&self, number: usize) -> Result<Vec<BlockAddr>, FsError> {
+        let group = self.group(number)?;
+        let (header, blocks) = self.lock_and_read(group).await?;
+        let is_in_use = |index: &u32| {
+            let position = group.location.bit_position(*index, self.block_size());
+            let byte = blocks.get(position.header_block as usize).and_then(|block| block.get(position.byte));
+            byte.is_some_and(|byte| is_dinode(BlockState::from_bits(byte >> (index % 4 * 2))))
+        };
+        let indexes = 0..if header.dinodes == 0 { 0 } else { group.location.data };
+        Ok(indexes.filter(is_in_use).map(|index| group.location.block_at(index)).collect())
+    }
+
     /// Takes a snapshot of group `number`. The caller holds the group's glock.
     pub(crate) async fn snapshot(&self, number: usize) -> Result<RgrpSnapshot<'_>, FsError> {
         let group = self.group(number)?;

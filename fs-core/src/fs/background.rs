@@ -34,7 +34,7 @@ impl Fs {
                         self.commit_periodically(),
                         self.checkpoint_when_due(),
                         self.run_maintenance(),
-                        self.maintain_directory_quotas(),
+                        join(self.maintain_directory_quotas(), self.finish_quota_counts()),
                     )
                     .await;
                 }
@@ -102,6 +102,9 @@ impl Fs {
                 Either::Left(_) => return,
                 Either::Right((Either::Left(_), _)) => {
                     sleep = self.volume.env.sleep(interval);
+                    if self.quota_setting().is_some_and(|setting| !setting.is_counted()) {
+                        self.volume.quotas.count_due.notify_one();
+                    }
                     self.volume.refs.requeue_used_elsewhere();
                     self.volume.prune_orphans();
                     if self.volume.refs.orphans() > 0 {
@@ -189,7 +192,7 @@ impl Fs {
 
     /// Ready when the pending quota changes are due to be written to the quota file.
     fn quota_quantum(&self) -> Pin<Box<dyn Future<Output = ()> + Send + '_>> {
-        if self.volume.options.quota.accounts() {
+        if self.volume.quotas.mode().accounts() {
             Box::pin(async {
                 let quantum = self.volume.env.sleep(self.volume.options.quota_quantum);
                 let due = self.volume.quotas.fold_requested.notified();

@@ -111,8 +111,15 @@ impl Fs {
     /// # Errors
     /// As `ops::data::device_offset`.
     pub fn device_offset(&self, ino: InodeNo, offset_bytes: u64) -> OpFuture<'_, Option<u64>> {
-        boxed(
-            move || async move { self.checked(ops::data::device_offset(&self.volume, ino, offset_bytes).await).await },
-        )
+        boxed(move || async move {
+            self.checked(ops::data::device_offset(&self.volume, ino, offset_bytes, false).await).await
+        })
+    }
+
+    /// As [`Fs::device_offset`], also for data that is written through the journal. Only reports may use it.
+    pub fn location_of_data(&self, ino: InodeNo, offset_bytes: u64) -> OpFuture<'_, Option<u64>> {
+        boxed(move || async move {
+            self.checked(ops::data::device_offset(&self.volume, ino, offset_bytes, true).await).await
+        })
     }
 }

@@ -1,13 +1,59 @@
 //! Provides the operations that administer user and group quotas. The host checks the caller's permissions.
 
+use std::pin::pin;
+
+use futures_util::future::{Either, select};
+
 use super::{Fs, OpFuture};
-use crate::quota::{self, Quota, QuotaId, SetQuota};
+use crate::error::FsError;
+use crate::glock::interrupt::interruptible;
+use crate::ops::quota_count;
+use crate::quota::{self, Quota, QuotaId, QuotaMode, QuotaSetting, SetQuota};
 
 impl Fs {
-    /// The quota mode of the mount.
+    /// The quota mode in force: that of the volume, or else that of the mount options.
     #[must_use]
-    pub const fn quota_mode(&self) -> quota::QuotaMode {
-        self.volume.quotas.mode
+    pub fn quota_mode(&self) -> QuotaMode {
+        self.volume.quotas.mode()
+    }
+
+    /// The quota mode that is stored on the volume, if any.
+    #[must_use]
+    pub fn quota_setting(&self) -> Option<QuotaSetting> {
+        self.volume.quotas.setting()
+    }
+
+    /// Sets the quota mode of all nodes, durably. Counts the usage if the volume has not accounted it so far, or if
+    /// `recounts`. An unmount interrupts that, and any node then starts it again.
+    ///
+    /// # Errors
+    /// As [`Fs::freeze`]; `ReadOnly`, `Interrupted`.
+    pub fn set_quota_mode(&self, mode: QuotaMode, recounts: bool) -> OpFuture<'_, ()> {
+        Box::pin(async move {
+            let set = Box::pin(quota_count::set_mode(&self.volume, mode, recounts));
+            self.checked(interruptible(Box::new(self.stopped.subscribe()), set).await).await
+        })
+    }
+
+    /// Repeats each count of the usage that no node is completing.
+    pub(super) async fn finish_quota_counts(&self) {
+        while let Either::Right(_) =
+            select(self.until_unmounting(), pin!(self.volume.quotas.count_due.notified())).await
+        {
+            let count = Box::pin(quota_count::finish_abandoned(&self.volume));
+            let done = interruptible(Box::new(self.stopped.subscribe()), count).await;
+            let is_postponed = matches!(
+                done,
+                Err(FsError::Interrupted
+                    | FsError::ReadOnly
+                    | FsError::Frozen
+                    | FsError::Unmounting
+                    | FsError::Unanswered)
+            );
+            if !is_postponed && !self.handle_background_result(done) {
+                return;
+            }
+        }
     }
 
     /// The limits and usage of a user or group.

@@ -76,6 +76,12 @@ impl Fs {
         self.volume.refs.has_unlinked()
     }
 
+    /// The numbers of the unlinked inodes that this node keeps allocated.
+    #[must_use]
+    pub fn orphans_in_use(&self) -> Vec<u64> {
+        self.volume.refs.held_unlinked().into_iter().map(|ino| ino.get()).collect()
+    }
+
     /// Keeps this node from deallocating inodes until the returned guard is dropped.
     pub async fn suspend_deallocation(&self) -> MutexGuard<'_, ()> {
         self.volume.deleting.lock().await

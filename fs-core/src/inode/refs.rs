@@ -318,6 +318,13 @@ impl Refs {
         inner.has_abandoned || !inner.in_use_by_peers.is_empty() || inner.held.values().any(|held| held.unlinked)
     }
 
+    /// The inodes with a reference that are, or may be, unlinked. A peer requests an iopen glock only to free the inode.
+    pub(crate) fn held_unlinked(&self) -> Vec<InodeNo> {
+        let inner = self.inner.lock();
+        let unlinked = inner.held.iter().filter(|(ino, held)| held.unlinked || inner.iopen_requested.contains(ino));
+        unlinked.map(|(ino, _)| *ino).collect()
+    }
+
     /// Records that an unreadable block prevents finding or freeing orphans. The next mount tries again.
     pub(crate) fn abandon_orphans(&self) {
         self.inner.lock().has_abandoned = true;

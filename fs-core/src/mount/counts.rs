@@ -111,7 +111,7 @@ pub async fn clean_up_after_peers(volume: &Volume) -> Result<(), FsError> {
     // No mounting node may look for a free journal while this function holds their glocks.
     let _mounting = volume.glocks.lock(Name::MOUNT, Mode::Exclusive).await?;
     let files = jindex::node_files(volume, "statfs_change").await?;
-    let has_quotas = directory::is_used(volume).await? || volume.options.quota.accounts();
+    let has_quotas = directory::is_used(volume).await? || volume.quotas.keeps_owners();
     let quota_files = if has_quotas { jindex::node_files(volume, "quota_change").await? } else { Vec::new() };
     // Lock before reading any counters. A node that failed halfway through this held the glock, so its journal is
     // replayed first.

@@ -83,8 +83,42 @@ pub(crate) fn resume_changes(volume: &Volume) -> bool {
 /// `Frozen`, `Unmounting`; `Unanswered` if a peer has not stopped its changes in time; device errors, `Corrupt`,
 /// `Withdrawn`.
 pub(crate) async fn freeze(volume: &Volume) -> Result<(), FsError> {
+    let (journals, stopped) = stop_all(volume, |stopped| async { stopped.keep() }).await;
+    if stopped.is_err() {
+        demote_node_glocks(volume, journals);
+    } else {
+        *volume.frozen_journals.lock() = journals;
+    }
+    stopped
+}
+
+/// Runs `work` while no node changes the volume or mounts it. Unlike a freeze, a thaw does not end that.
+///
+/// # Errors
+/// As [`freeze`], and those of `work`.
+pub(crate) async fn while_stopped<T, F: Future<Output = Result<T, FsError>>>(
+    volume: &Volume,
+    work: impl FnOnce() -> F,
+) -> Result<T, FsError> {
+    let (journals, done) = stop_all(volume, |stopped| async move {
+        let done = work().await;
+        drop(stopped);
+        done
+    })
+    .await;
+    demote_node_glocks(volume, journals);
+    volume.refs.wake.notify_one();
+    done
+}
+
+/// Stops the changes of all nodes, and calls `work`. Also returns the number of journals whose node glocks this node
+/// may hold.
+async fn stop_all<'v, T, F: Future<Output = Result<T, FsError>>>(
+    volume: &'v Volume,
+    work: impl FnOnce(StoppedChanges<'v>) -> F,
+) -> (u32, Result<T, FsError>) {
     if volume.is_frozen() {
-        return Err(FsError::Frozen);
+        return (0, Err(FsError::Frozen));
     }
     let mut journals = 0;
     let stopped = async {
@@ -107,15 +141,10 @@ pub(crate) async fn freeze(volume: &Volume) -> Result<(), FsError> {
         let results: Vec<_> = requests.collect().await;
         let _locks = results.into_iter().collect::<Result<Vec<_>, _>>()?;
         let _guard = volume.settling.lock().await;
-        stop_changes_with_timeout(volume).await?.keep()
+        work(stop_changes_with_timeout(volume).await?).await
     };
     let stopped = stopped.await;
-    if stopped.is_err() {
-        demote_node_glocks(volume, journals);
-    } else {
-        *volume.frozen_journals.lock() = journals;
-    }
-    stopped
+    (journals, stopped)
 }
 
 /// Undoes [`freeze`]. Returns whether this node had frozen the volume.

@@ -1,11 +1,11 @@
-//! Prepares the quota accounts of a mount: takes over the changes that earlier mounts have left, and begins a recount of
-//! the directory quotas if their usage is not certified.
+//! Prepares the quota accounts of a mount: reads the quota mode, takes over the changes that earlier mounts have left,
+//! and begins a recount of the directory quotas if their usage is not certified.
 
 use super::system::SystemInodes;
 use crate::error::FsError;
 use crate::mount::jindex;
 use crate::ops::directory_quota::maintenance;
-use crate::quota::{certificate, directory, leftover};
+use crate::quota::{certificate, directory, leftover, setting};
 use crate::types::InodeNo;
 use crate::types::options::Replay;
 use crate::volume::Volume;
@@ -17,8 +17,11 @@ pub(super) async fn prepare(
     is_first: bool,
     follows_kernel: bool,
 ) -> Result<(), FsError> {
+    if volume.options.replay == Replay::Always {
+        setting::load(volume).await?;
+    }
     let has_directories = volume.options.replay == Replay::Always && directory::is_used(volume).await?;
-    if !has_directories && !volume.options.quota.accounts() {
+    if !has_directories && !volume.quotas.keeps_owners() {
         return Ok(());
     }
     let recounts = has_directories && decide_recount(volume, follows_kernel).await?;

@@ -448,18 +448,26 @@ pub(crate) async fn seek(volume: &Volume, ino: InodeNo, offset: u64, target: See
     content::seek(volume, &dinode, offset, hole).await?.ok_or(FsError::NoSuchRange)
 }
 
-/// The byte offset on the device of the byte at `offset` of a file. Returns `None` for a hole, beyond EOF, for a
-/// stuffed file, and for journaled data, which reaches its block only later.
+/// The byte offset on the device of the byte at `offset` of a file. Returns `None` for a hole and beyond EOF. Unless
+/// `is_report`, it also does so for a stuffed file and for journaled data, which reach their blocks only later.
 ///
 /// # Errors
 /// `IsDirectory`, `Invalid` for anything but a regular file; read errors.
-pub(crate) async fn device_offset(volume: &Volume, ino: InodeNo, offset: u64) -> Result<Option<u64>, FsError> {
+pub(crate) async fn device_offset(
+    volume: &Volume,
+    ino: InodeNo,
+    offset: u64,
+    is_report: bool,
+) -> Result<Option<u64>, FsError> {
     let (_guard, dinode) = volume.lock_inode(ino, Mode::Shared).await?;
     check_regular(&dinode)?;
-    if dinode.is_stuffed() || dinode.is_journaled() || offset >= dinode.size {
+    if (dinode.is_stuffed() || dinode.is_journaled()) && !is_report || offset >= dinode.size {
         return Ok(None);
     }
     let size = volume.block_size();
+    if dinode.is_stuffed() {
+        return Ok(Some((ino.addr().0 << size.shift()) + crate::format::dinode::HEADER_BYTES as u64 + offset));
+    }
     let block = offset / size.bytes_u64();
     let extent = map::extent_at(&volume.blocks(ino), &dinode, block, block + 1).await?;
     Ok(extent.addr.map(|addr| (addr.0 << size.shift()) + offset % size.bytes_u64()))

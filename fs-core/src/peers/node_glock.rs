@@ -14,6 +14,7 @@ use crate::glock::GlockGuard;
 use crate::glock::service::{Mode, Name};
 use crate::mount::freeze;
 use crate::ops::journals::{self, When};
+use crate::quota;
 use crate::volume::Volume;
 
 /// Serves a request to demote the node glock of journal `jid` to `keep`.
@@ -67,12 +68,19 @@ pub(crate) async fn serve_demote_request(
     Ok(())
 }
 
-/// Reacquires this node's glock after each demotion, and then ends a freeze by a peer. Returns when the node has
-/// withdrawn.
+/// Reacquires this node's glock after each demotion, and then ends a freeze by a peer, which may have changed the quota
+/// mode. Returns when the node has withdrawn.
 pub(crate) async fn reacquire(volume: &Volume) {
     loop {
         volume.node_glock_demoted.notified().await;
-        let reacquired = volume.glocks.lock(Name::node(volume.journal.jid()), Mode::Exclusive).await.map(drop);
+        let reacquired = volume.glocks.lock(Name::node(volume.journal.jid()), Mode::Exclusive).await;
+        // The guard keeps the next freeze from beginning before this one has ended.
+        if reacquired.is_ok()
+            && *volume.frozen_elsewhere.borrow()
+            && let Err(error) = Box::pin(quota::setting::load(volume)).await
+        {
+            volume.disk.health.withdraw(&error);
+        }
         if volume.frozen_elsewhere.send_replace(false) {
             freeze::resume_changes(volume);
             tracing::info!("volume thawed");

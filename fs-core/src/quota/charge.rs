@@ -32,7 +32,8 @@ impl InodeCharge {
         })
     }
 
-    fn ids(self) -> impl Iterator<Item = QuotaId> {
+    /// Its user and its group.
+    pub(crate) fn ids(self) -> impl Iterator<Item = QuotaId> {
         [QuotaId::user(self.uid), QuotaId::group(self.gid)].into_iter().filter(|id| !id.is_directory())
     }
 }

@@ -39,7 +39,7 @@ impl<'v> Stage<'v> {
         } else {
             load::acquire(volume, &ids, false).await?
         };
-        let enforce = self.is_limited() && quotas.mode.enforces();
+        let enforce = self.is_limited() && quotas.mode().enforces();
         let mut reserved = quotas.accounts.lock().reserve(&postings, enforce)?;
         if reserved.is_none() && volume.glocks.is_shared() {
             // Fold in the background: the peer that holds the quota glock may need a glock of this transaction first.

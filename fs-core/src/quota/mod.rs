@@ -39,11 +39,13 @@ pub(crate) mod leftover;
 mod load;
 mod record;
 pub(crate) mod reservation;
+pub(crate) mod setting;
 pub(crate) mod state;
 
 pub use certificate::request_recount;
 pub use record::Quota;
 pub(crate) use record::QuotaRecord;
+pub use setting::QuotaSetting;
 pub(crate) use state::Quotas;
 
 use crate::error::FsError;
@@ -108,7 +110,7 @@ pub(crate) async fn next(volume: &Volume, mut from: QuotaId) -> Result<Option<Qu
 pub(crate) async fn recorded_limits(volume: &Volume, records_max: usize) -> Result<Vec<Quota>, FsError> {
     /// The glock is released after this many records, so that a peer's update need not wait for the whole scan.
     const BATCH: usize = 256;
-    let first = match (volume.quotas.mode.accounts(), directory::is_used(volume).await?) {
+    let first = match (volume.quotas.mode().accounts(), directory::is_used(volume).await?) {
         (true, _) => QuotaId::user(0),
         (false, true) => QuotaId::group(crate::types::quota::DIRECTORY_IDS.start),
         (false, false) => return Ok(Vec::new()),
@@ -126,7 +128,7 @@ pub(crate) async fn recorded_limits(volume: &Volume, records_max: usize) -> Resu
                 return Ok(found);
             };
             index = file::index_of(id) + 1;
-            if limit_blocks > 0 && (id.is_directory() || volume.quotas.mode.accounts()) {
+            if limit_blocks > 0 && (id.is_directory() || volume.quotas.mode().accounts()) {
                 let pending = volume.quotas.accounts.lock().record(id).map_or(0, |(_, change)| change);
                 let used_blocks = value_blocks.saturating_add(pending).try_into().unwrap_or(0);
                 found.push(Quota { id, limit_blocks, warn_blocks, used_blocks });
@@ -154,7 +156,7 @@ pub async fn set(volume: &Volume, id: QuotaId, change: &SetQuota) -> Result<Quot
     };
     signed(change.limit_blocks)?;
     signed(change.warn_blocks)?;
-    if change.used_blocks.is_some() && !volume.quotas.mode.accounts() {
+    if change.used_blocks.is_some() && !volume.quotas.keeps_owners() {
         // This mount has not read the change files, whose changes would be added to the new usage later.
         return Err(FsError::Unsupported("setting quota usage on a mount with quota=off"));
     }

@@ -1,7 +1,7 @@
 //! The quota state that a mounted volume keeps in memory.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -10,13 +10,14 @@ use parking_lot::Mutex;
 use super::accounts::Accounts;
 use super::changes::ChangeFile;
 use super::record::Quota;
+use super::setting::QuotaSetting;
 use crate::error::FsError;
 use crate::glock::interrupt::with_lock_timeout;
 use crate::glock::service::{Mode as LockMode, Name};
 use crate::glock::{GlockGuard, Glocks};
-use crate::types::InodeNo;
 use crate::types::env::Env;
 use crate::types::quota::{QuotaId, QuotaMode};
+use crate::types::{BlockAddr, InodeNo};
 
 /// In `Contended`, stands for [`Name::QUOTAS`] if the caller should wait only for `GLOCK_TIMEOUT`, and then use the
 /// last known record of a directory quota. Otherwise one failed node could stop the writers in all directory quotas.
@@ -25,7 +26,13 @@ const GLOCK_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The quotas of a mounted volume.
 pub struct Quotas {
-    pub(crate) mode: QuotaMode,
+    /// The volume's setting, as last read.
+    setting: Mutex<Option<QuotaSetting>>,
+    /// The parts of it that each transaction needs. The mode is that of the mount options if the volume has none.
+    mode: AtomicU8,
+    counted_until: AtomicU64,
+    /// Signalled while the count of the usage is incomplete, because its node may have failed.
+    pub(crate) count_due: tokio::sync::Notify,
     /// The quota file; `None` on a corrupt volume, which can be mounted without quotas.
     pub(crate) file: Option<InodeNo>,
     pub(super) change_file: InodeNo,
@@ -44,7 +51,10 @@ pub struct Quotas {
 impl Quotas {
     pub(crate) fn new(mode: QuotaMode, file: Option<InodeNo>, change_file: InodeNo) -> Self {
         Self {
-            mode,
+            setting: Mutex::default(),
+            mode: AtomicU8::new(mode as u8),
+            counted_until: AtomicU64::new(QuotaSetting::ALL_COUNTED.0),
+            count_due: tokio::sync::Notify::new(),
             file,
             change_file,
             changes: OnceLock::new(),
@@ -56,9 +66,37 @@ impl Quotas {
         }
     }
 
+    pub(crate) fn mode(&self) -> QuotaMode {
+        QuotaMode::from_number(self.mode.load(Ordering::Relaxed)).unwrap_or_default()
+    }
+
+    pub(crate) fn setting(&self) -> Option<QuotaSetting> {
+        *self.setting.lock()
+    }
+
+    /// No change may be running. The freeze barrier orders this before the next one.
+    pub(super) fn adopt(&self, setting: QuotaSetting) {
+        *self.setting.lock() = Some(setting);
+        self.mode.store(setting.mode as u8, Ordering::Relaxed);
+        self.counted_until.store(setting.counted_until.0, Ordering::Relaxed);
+        // The background task then sets the timer of the new mode.
+        self.fold_requested.notify_one();
+    }
+
+    /// Whether a change of the dinode at `addr` is charged to its user and group.
+    pub(crate) fn charges_owners(&self, addr: BlockAddr) -> bool {
+        self.mode().accounts() && addr.0 < self.counted_until.load(Ordering::Relaxed)
+    }
+
+    /// Whether this mount takes over the pending changes of users and groups. On a volume whose quotas are switched off,
+    /// they would otherwise be added to a later count.
+    pub(crate) fn keeps_owners(&self) -> bool {
+        self.mode().accounts() || self.setting().is_some()
+    }
+
     /// Whether this mount keeps the account of `id`.
-    pub(super) const fn keeps(&self, id: QuotaId) -> bool {
-        self.mode.accounts() || id.is_directory()
+    pub(super) fn keeps(&self, id: QuotaId) -> bool {
+        self.keeps_owners() || id.is_directory()
     }
 
     /// Whether `ino` is the quota file.
@@ -113,7 +151,7 @@ impl Quotas {
 
     /// Logs that an operation has failed with EDQUOT, once until the quota allows allocations again.
     pub(crate) fn log_exceeded(&self, id: QuotaId) {
-        if self.mode == QuotaMode::Quiet {
+        if self.mode() == QuotaMode::Quiet {
             return;
         }
         let report = self.accounts.lock().take_exceeded_report(id);
@@ -123,7 +161,7 @@ impl Quotas {
     }
 
     pub(super) fn warn(&self, quota: &Quota) {
-        if self.mode == QuotaMode::On || (self.mode != QuotaMode::Quiet && quota.id.is_directory()) {
+        if self.mode() == QuotaMode::On || (self.mode() != QuotaMode::Quiet && quota.id.is_directory()) {
             tracing::warn!("quota warning: {}", describe(quota));
         }
     }

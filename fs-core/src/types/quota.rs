@@ -5,12 +5,13 @@ pub const DIRECTORY_HEADER_ID: u32 = 0xfd1a_0000;
 /// The groups whose records serve as the accounts of directory quotas.
 pub(crate) const DIRECTORY_IDS: std::ops::Range<u32> = DIRECTORY_HEADER_ID + 1..DIRECTORY_HEADER_ID + 0x1_0000;
 
-/// The quota mode of a mount.
+/// The quota mode of a volume or a mount. The numbers are stored on the disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[repr(u8)]
 pub enum QuotaMode {
     /// No accounting. The usage recorded on the volume is wrong after the first change.
     #[default]
-    Off,
+    Off = 1,
     /// Accounts usage without enforcing limits.
     Account,
     /// Accounts usage and enforces limits.
@@ -20,6 +21,16 @@ pub enum QuotaMode {
 }
 
 impl QuotaMode {
+    pub(crate) fn from_number(number: u8) -> Option<Self> {
+        [Self::Off, Self::Account, Self::On, Self::Quiet].into_iter().find(|mode| *mode as u8 == number)
+    }
+
+    /// Whether this mode accounts or enforces where `other` does not.
+    #[must_use]
+    pub const fn exceeds(self, other: Self) -> bool {
+        self.accounts() && !other.accounts() || self.enforces() && !other.enforces()
+    }
+
     /// Whether usage is accounted.
     #[must_use]
     pub const fn accounts(self) -> bool {

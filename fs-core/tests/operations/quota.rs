@@ -22,13 +22,13 @@ use crate::common::{
 const CACHE_BYTES: u64 = 8 << 20;
 const SIZES: [u32; 4] = [512, 1024, 2048, 4096];
 
-async fn mount(disk: &Arc<ForkDisk>, quota: QuotaMode, read_only: bool) -> Arc<Fs> {
+pub(crate) async fn mount(disk: &Arc<ForkDisk>, quota: QuotaMode, read_only: bool) -> Arc<Fs> {
     let device: Arc<dyn block::device::BlockDevice> = disk.clone();
     let options = MountOptions { cache_bytes: CACHE_BYTES, quota, read_only, ..MountOptions::default() };
     Fs::mount(device, options, Arc::new(TickingEnv::default())).await.unwrap()
 }
 
-fn caller(uid: u32, gid: u32) -> Caller {
+pub(crate) fn caller(uid: u32, gid: u32) -> Caller {
     Caller { uid, gid, umask: 0 }
 }
 
@@ -55,14 +55,14 @@ async fn all(fs: &Fs, kind: QuotaKind) -> Vec<Quota> {
 }
 
 /// Asserts that an unmounted volume is consistent, and that its quota usage equals a recount.
-async fn assert_counted(disk: &Arc<ForkDisk>, context: &str) {
+pub(crate) async fn assert_counted(disk: &Arc<ForkDisk>, context: &str) {
     let errors = errors_with_quotas(disk.clone()).await;
     assert!(errors.is_empty(), "{context}: {errors:#?}");
     assert_fsck_clean(disk, context);
 }
 
 /// Makes a random change as a random user. `refused` counts the changes that fail with EDQUOT.
-async fn change(fs: &Fs, rng: &mut Rng, names: &mut Vec<Vec<u8>>, block: u64, refused: &mut u64) {
+pub(crate) async fn change(fs: &Fs, rng: &mut Rng, names: &mut Vec<Vec<u8>>, block: u64, refused: &mut u64) {
     let requester = caller(rng.below(6) as u32 * 700, rng.below(4) as u32 * 333);
     let is_new = names.is_empty() || rng.one_in(4);
     let name = if is_new { format!("n{}", rng.next_u64()).into_bytes() } else { rng.pick(names).clone() };

@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use fs_core::quota;
 use fuse::{AdvisoryLock, Errno, FuseNodeId, Interruption, Notifier, Requester, Service};
 
 use super::Handlers;
@@ -22,7 +21,7 @@ impl Service for Handlers {
     }
 
     fn enforces_quotas(&self) -> bool {
-        self.fs.quota_mode() == quota::QuotaMode::On
+        self.fs.quota_mode().enforces()
     }
 
     fn caches_shared(&self) -> bool {

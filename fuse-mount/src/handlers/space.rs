@@ -38,12 +38,17 @@ impl SpaceService for Handlers {
         })
     }
 
-    /// BMAP.
-    async fn bmap(&self, node: FuseNodeId, offset_bytes: u64) -> Result<Option<u64>, Errno> {
-        if self.refuses_bmap.load(Ordering::Relaxed) {
-            return Err(Errno::NOSYS);
+    /// BMAP. The kernel gets a hole where it must not write to the device, because ENOSYS would also end the requests of
+    /// filefrag(8).
+    async fn bmap(&self, requester: &Requester, node: FuseNodeId, offset_bytes: u64) -> Result<Option<u64>, Errno> {
+        let ino = self.inode(node)?;
+        if fuse::caller::is_in_fibmap(requester.thread) {
+            return Ok(self.fs.location_of_data(ino, offset_bytes).await?);
         }
-        self.fs.device_offset(self.inode(node)?, offset_bytes).await.map_err(Errno::from)
+        if self.refuses_bmap.load(Ordering::Relaxed) {
+            return Ok(None);
+        }
+        Ok(self.fs.device_offset(ino, offset_bytes).await?)
     }
 
     /// FALLOCATE.

@@ -15,6 +15,6 @@ pub use buffer::{DataRequest, Destination};
 pub use program::{Manager, is_lunfs, is_mount_command};
 pub use state::{ThreadState, WaitChannel, is_io_worker};
 pub use thread::{
-    is_in_exchange, is_in_fault, is_in_rename, is_in_sync, only_checks_permissions, pins_async_buffer,
+    is_in_exchange, is_in_fault, is_in_fibmap, is_in_rename, is_in_sync, only_checks_permissions, pins_async_buffer,
     truncates_in_write,
 };

@@ -33,6 +33,7 @@ pub(super) enum SyscallKind {
     PathWalk,
     /// Writes back the filesystem, and discards errors.
     Sync,
+    Ioctl,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -64,6 +65,7 @@ const CALLS: &[(SyscallKind, Abi, &[c_long])] = &[
     (SyscallKind::PathWalk, Abi::Native, &[libc::SYS_openat, libc::SYS_openat2, libc::SYS_unlinkat]),
     #[cfg(target_arch = "x86_64")]
     (SyscallKind::PathWalk, Abi::Native, &[libc::SYS_open, libc::SYS_creat, libc::SYS_unlink]),
+    (SyscallKind::Ioctl, Abi::Native, &[libc::SYS_ioctl]),
     (SyscallKind::Sync, Abi::Native, &[libc::SYS_sync, libc::SYS_fsconfig]),
     #[cfg(target_arch = "x86_64")]
     (SyscallKind::Truncate, Abi::Native, &[libc::SYS_open, libc::SYS_creat]),

@@ -88,6 +88,15 @@ pub fn only_checks_permissions(thread: u32) -> bool {
     call.and_then(|call| call.user_number()).is_some_and(is_listed)
 }
 
+/// Whether `thread` is in the ioctl FIBMAP, whose result only the program gets.
+pub fn is_in_fibmap(thread: u32) -> bool {
+    const FIBMAP: u64 = 1;
+    system_call(thread).is_some_and(|call| {
+        call.number.is_some_and(|number| number.is(SyscallKind::Ioctl, Abi::Native))
+            && call.registers.get(1) == Some(&FIBMAP)
+    })
+}
+
 /// Whether `thread` is in sync(2), or in the fsconfig(2) by which the daemon evicts inodes. Both discard errors.
 pub fn is_in_sync(thread: u32) -> bool {
     let number = SystemCall::of(thread).ok().flatten().and_then(|call| call.number);

@@ -444,7 +444,7 @@ async fn call_service<S: Service>(
         },
         FuseRequest::Bmap { block, block_size_bytes } => {
             let size = u64::from(block_size_bytes).max(1);
-            let device_offset = service.bmap(node, block.saturating_mul(size)).await;
+            let device_offset = service.bmap(requester, node, block.saturating_mul(size)).await;
             reply.result(device_offset, |reply, device_offset| {
                 reply.block(device_offset.map_or(0, |device_offset| device_offset / size))
             });

@@ -4,6 +4,7 @@ mod copies;
 mod faults;
 mod fencing;
 mod fstab;
+mod health;
 mod identity;
 mod kernel;
 mod multipath;
@@ -69,7 +70,7 @@ impl Finding {
         Self { verdict: Verdict::Skipped, ..Self::ok(check, detail) }
     }
 
-    fn warning(check: &'static str, detail: impl Into<String>, remedy: impl Into<String>) -> Self {
+    pub fn warning(check: &'static str, detail: impl Into<String>, remedy: impl Into<String>) -> Self {
         Self { verdict: Verdict::Warning, remedy: Some(remedy.into()), ..Self::ok(check, detail) }
     }
 
@@ -138,6 +139,7 @@ async fn examine_cluster(
     };
     let (survey, nodes) = presence::observe(&area).await?;
     let mut findings = recorded_faults(&*device, Some(&area), &nodes, path, daemon).await;
+    findings.extend(health::check(&nodes, daemon));
     findings.extend(network::check(&area, &survey, &nodes).await?);
     findings.extend(fencing::check(&area, path, &nodes, daemon).await?);
     findings.extend(identity::check(&nodes));

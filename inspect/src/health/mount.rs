@@ -7,6 +7,7 @@ use control::faults::Faults;
 use control::fence::FenceReport;
 use control::quotas::QuotaUsage;
 use control::roster::Roster;
+use control::settings::Settings;
 use control::symptoms::Symptoms;
 use control::{Command, NodeState, NodeStatus, Nodes};
 use mounts::client::Daemon;
@@ -31,6 +32,8 @@ pub struct Replies {
     pub symptoms: Symptoms,
     /// The quotas that are at their limit. Only [`ask_with_quotas`] finds them.
     pub full_quotas: Vec<QuotaUsage>,
+    /// Empty for a daemon of the previous release.
+    pub settings: Settings,
 }
 
 /// Sends the status requests to `daemon`. Fails only if the daemon reports that every access to its mount fails; the
@@ -58,7 +61,8 @@ pub fn ask(daemon: &Daemon) -> Result<Replies, String> {
     let fencing = daemon.fencing().unwrap_or_default();
     roster.standby = services.standby();
     let faults = faults.filter(|_| report.is_ok());
-    Ok(Replies { report, services, fencing, faults, roster, symptoms, full_quotas: Vec::new() })
+    let settings = daemon.settings().unwrap_or_default();
+    Ok(Replies { report, services, fencing, faults, roster, symptoms, full_quotas: Vec::new(), settings })
 }
 
 /// As [`ask`], and also finds the full quotas. That scans the quota file, which is too costly for each refresh of the
@@ -77,18 +81,10 @@ pub type Report = Result<Option<Nodes>, String>;
 
 /// The problems of the mount on `place`, and the summary to show if there are none.
 pub fn assess(place: &str, device: &Path, replies: &Replies) -> (Vec<Problem>, String) {
-    let Replies { report, services, fencing, faults, roster, symptoms, full_quotas } = replies;
-    let mut problems = match report {
-        Ok(Some(nodes)) => problems(nodes, place),
-        Ok(None) => Vec::new(),
-        Err(error) => {
-            let summary = "the daemon did not report its status".to_owned();
-            vec![Problem { health: Health::Unknown, summary, detail: error.clone() }]
-        }
-    };
+    let Replies { report, services, fencing, faults, roster, symptoms, full_quotas, .. } = replies;
+    let mut problems = node_problems(replies, place);
     problems.extend(symptoms::describe(symptoms, place, !problems.is_empty()).into_iter().map(Problem::from));
-    problems.extend(services.problems(place));
-    problems.extend(roster::problems(roster, place));
+    problems.extend(placement_problems(replies, place));
     if let Some(faults) = faults {
         add_faults(&mut problems, faults, place, &shell::word(device));
     }
@@ -121,6 +117,30 @@ pub fn assess(place: &str, device: &Path, replies: &Replies) -> (Vec<Problem>, S
     let remarks: String =
         services.remark().into_iter().chain(quotas::remark(full_quotas)).map(|remark| format!("; {remark}")).collect();
     (problems, healthy + &remark + &remarks)
+}
+
+/// The problems of the members and victims.
+pub(crate) fn node_problems(Replies { report, settings, .. }: &Replies, place: &str) -> Vec<Problem> {
+    let mut found = match report {
+        Ok(Some(nodes)) => problems(nodes, place),
+        Ok(None) => Vec::new(),
+        Err(error) => {
+            let summary = "the daemon did not report its status".to_owned();
+            vec![Problem { health: Health::Unknown, summary, detail: error.clone() }]
+        }
+    };
+    if settings.is_counting {
+        let detail = "A node is counting the usage of users and groups. Until it has finished, their usage is too low, \
+                      and each step of the count freezes the volume for about a second.";
+        let summary = "quotas are being counted".to_owned();
+        found.push(Problem { health: Health::Degraded, summary, detail: detail.to_owned() });
+    }
+    found
+}
+
+/// The services that do not run as they should, and the nodes that are missing.
+pub(crate) fn placement_problems(Replies { services, roster, .. }: &Replies, place: &str) -> Vec<Problem> {
+    services.problems(place).into_iter().chain(roster::problems(roster, place)).collect()
 }
 
 /// The warnings about methods that can corrupt the volume or cover only some failures, escaped. The operator has chosen

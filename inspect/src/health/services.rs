@@ -213,7 +213,7 @@ pub fn problem(item: &Item, overview: &Overview, place: &str) -> Option<(String,
         }
         (Phase::Standby, None) if report.target.is_none() => {
             let standby = if overview.standby.is_empty() { "" } else { ", or run 'lunfs unstandby'" };
-            format!("none of its nodes is available. Mount the volume with -o services on one of them{standby}")
+            format!("none of its nodes is available. Mount or remount with -o services on one of them{standby}")
         }
         (Phase::Waiting, None) => "its previous owner has not released it or has not been fenced yet".to_owned(),
         (Phase::Stopping | Phase::Restarting, _) => {

@@ -148,19 +148,22 @@ function graph(title, history, format, series) {
   return element("section", "", element("h2", "", title), legend, svg, element("p", "axis", ...axis));
 }
 
-function showGraphs(history) {
+// A mount that is not a cluster member has only its own figures.
+function showGraphs(history, clusterHistory) {
+  const [all, scope] = clusterHistory.length ? [clusterHistory, "all nodes"] : [history, "this node"];
   fill(
     "graphs",
-    graph("Throughput", history, byteRate, [["read", "read_bytes"], ["write", "written_bytes"]]),
-    graph("Mean latency", history, duration, [["request", "request_seconds"], ["disk", "disk_seconds"]]),
-    graph("Operations", history, rate, [["requests", "requests"], ["flushes", "flushes"]]),
-    graph("Lock requests", history, rate, [["own", "lock_requests"], ["of peers", "demote_requests"]]),
+    graph(`Throughput, ${scope}`, all, byteRate, [["read", "read_bytes"], ["write", "written_bytes"]]),
+    graph(`Flushes and demotions, ${scope}`, all, rate, [["flushes", "flushes"], ["demotions", "demote_requests"]]),
+    graph("Mean latency, this node", history, duration, [["request", "request_seconds"], ["disk", "disk_seconds"]]),
+    graph("Requests, this node", history, rate, [["programs", "requests"], ["locks", "lock_requests"]]),
   );
 }
 
-function showPrograms({ programs, unanswered }) {
+function showPrograms({ programs, disks, unanswered }) {
   const rows = programs.slice(0, 8).map((it) => [
     keep(it.node),
+    keep(it.user ?? "–"),
     keep(it.name ?? "–"),
     keep(it.process ?? "–"),
     keep(rate(it.requests)),
@@ -168,9 +171,9 @@ function showPrograms({ programs, unanswered }) {
     keep(percent(it.wait)),
     element("span", "path", `${it.call} ${it.path ?? `inode ${it.inode}`}`),
   ]);
-  const titles = ["Node", "Program", "PID", "Requests", "Data", "Time waiting", "Mostly for"];
+  const titles = ["Node", "User", "Program", "PID", "Requests", "Data", "Time waiting", "Mostly for"];
   const missing = unanswered.length ? [note(`No figures from ${unanswered.join(", ")}: unreachable.`)] : [];
-  fill("programs", table(titles, rows, "No requests."), ...missing);
+  fill("programs", table(titles, rows, disks.length ? "No requests." : "Measuring…"), ...missing);
 }
 
 function showLocks(locks, pathsHidden) {
@@ -218,7 +221,7 @@ function show(snapshot) {
   showHealth(status.health, status.summary, snapshot.remedies);
   showFaults(snapshot.faults, snapshot.paths_hidden);
   showNodes(status.nodes, snapshot.node_rates, snapshot.usage.disks, snapshot.roster, snapshot.faults);
-  showGraphs(snapshot.history);
+  showGraphs(snapshot.history, snapshot.cluster_history);
   showPrograms(snapshot.usage);
   showLocks(snapshot.locks, snapshot.paths_hidden);
   showSpace(space);

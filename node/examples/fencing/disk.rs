@@ -77,7 +77,7 @@ fn fence(survivor: &mut ReservationFence<impl Reservations>, victim: u64) -> Res
     if survivor.preempt(victim)? == Preempted::Aborted {
         return Ok(());
     }
-    std::thread::sleep(Duration::from_micros(Lease::DEFAULT.times().drain().0));
+    std::thread::sleep(Duration::from_micros(Lease::DEFAULT.times().default_drain().0));
     survivor.confirm(victim)
 }
 

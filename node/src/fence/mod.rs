@@ -5,7 +5,7 @@
 //!
 //! A method that succeeds gives a fencing confirmation: the victim can submit no further write. With a reservation, its
 //! earlier writes have been aborted or waited for. With other methods they may reach the disk within
-//! [`drain`](cluster::times::Times::drain), for which the engine waits. A method that fails may have fenced the victim
+//! [`drain`](cluster::engine::Engine::drain), for which the engine waits. A method that fails may have fenced the victim
 //! nevertheless.
 
 pub mod agent;

@@ -3,7 +3,6 @@
 use std::net::IpAddr;
 use std::path::Path;
 
-use cluster::times::Lease;
 use tokio::sync::watch;
 
 use super::fence::FencingOptions;
@@ -17,8 +16,6 @@ pub struct Identity {
     pub addresses: Vec<IpAddr>,
     /// The port to listen on, for TCP and UDP; 0: the first free default port.
     pub port: u16,
-    /// A new lease length for all nodes.
-    pub lease: Option<Lease>,
     /// The fencing options.
     pub fencing: FencingOptions,
     /// Becomes true to cancel the join.

@@ -120,9 +120,6 @@ async fn join_area(
         node.leave(true).await;
         return Err(error);
     }
-    if let Some(lease) = identity.lease {
-        node.set_times(lease, lease.into());
-    }
     if let Some(disk) = identity.fencing.device.as_deref().and_then(SysfsEntry::of) {
         node.stop_when_removed(disk.gone());
     }

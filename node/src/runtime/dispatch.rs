@@ -362,6 +362,7 @@ fn log_stop(cause: StopCause) {
         StopCause::PagesBlocked => "it cannot write back its cached pages before peers may evict it".to_owned(),
         StopCause::DeviceRemoved => "the device was removed".to_owned(),
         StopCause::DeviceFailing => "the device has failed for the whole disk stall limit".to_owned(),
+        StopCause::Resigned => "it has lost the disk, and has left its services to a peer".to_owned(),
         StopCause::CutOff => {
             return tracing::warn!(
                 "this node cannot reach its peers; it has committed its changes and left the cluster. Check the network"

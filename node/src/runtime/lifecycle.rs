@@ -74,6 +74,8 @@ pub(super) enum StopCause {
     DeviceRemoved,
     /// Heartbeats have failed for the disk stall limit.
     DeviceFailing,
+    /// The node has lost the disk, and leaves so that a peer can run its services.
+    Resigned,
     /// The disk lacks a heartbeat that it had acknowledged.
     RolledBack,
     /// The disk has a heartbeat that this process has yet to write.

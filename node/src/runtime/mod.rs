@@ -34,6 +34,7 @@ mod retry;
 mod rotation;
 mod services;
 mod single_node;
+mod times;
 mod unflushed;
 mod volume;
 
@@ -63,6 +64,7 @@ pub use nodes::ClusterHandle;
 use platform::{Clock, Platform};
 use retry::RetryingDevice;
 pub use single_node::SingleNodeLocks;
+pub use times::{TimesChange, VolumeTimes};
 pub use volume::unmount;
 
 /// How long a leaving node waits for its peers to acknowledge. They evict it afterwards.
@@ -220,12 +222,6 @@ impl ClusterNode {
             let locks = locks.upgrade();
             Box::pin(async move { locks?.lvb_watch.intact_since(&member?, inode).await })
         }
-    }
-
-    /// Changes the volume's lease and `dead_after`.
-    pub fn set_times(&self, lease: Lease, dead_after: DeadAfter) {
-        self.member.input(membership::Input::SetDeadAfter(dead_after));
-        self.member.input(membership::Input::SetLease(lease));
     }
 
     /// Becomes true when the node has stopped and a new one should replace it, before any operation fails for that

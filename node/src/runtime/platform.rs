@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use cluster::area::descriptor::HostProcess;
-use cluster::engine::io::FenceMethodKind;
+use cluster::engine::io::{FenceMethodKind, PowerState};
 use cluster::epoch::Epoch;
 use cluster::id::{Nonce, Tick};
 use fs_core::types::env::Env;
@@ -134,6 +134,8 @@ pub trait Fencer: Any + Send + Sync {
     fn register(self: Arc<Self>, member: Member, nonce: Nonce) -> BoxFuture<'static, ()>;
     /// Applies one method, and returns whether the victim is certain to write nothing more.
     fn fence(self: Arc<Self>, member: Member, method: FenceMethodKind, target: Target) -> BoxFuture<'static, bool>;
+    /// Asks the fence agent for the state of a peer's machine.
+    fn power_state(self: Arc<Self>, member: Member, target: Target) -> BoxFuture<'static, PowerState>;
     /// Whether a process of this boot has exited. `None`: that cannot be determined.
     fn has_exited(self: Arc<Self>, process: HostProcess) -> BoxFuture<'static, Option<bool>>;
     /// Waits until a process of this boot has exited, and returns whether a write of it may still reach the disk.

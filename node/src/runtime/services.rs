@@ -18,6 +18,7 @@ use service::locks::Locks;
 use service::manager::{Manager, Settings};
 use service::node::{LockManager, Node, View};
 
+use super::lifecycle::{LifecycleEvent, StopCause};
 use super::{ClusterHandle, ClusterNode};
 use crate::engine::io::Output;
 use crate::runtime::member::Member;
@@ -93,13 +94,14 @@ impl Interrupt for ServiceNode {
 
 impl Node for ServiceNode {
     fn view(&self) -> Option<View> {
-        let (statuses, own, epoch, has_lease) = self.member.inspect(|node| {
+        let (statuses, own, epoch, has_lease, successors) = self.member.inspect(|node| {
             let membership = node.membership();
             (
                 membership.peer_statuses(self.member.now()),
                 membership.member(),
                 membership.epoch().clone(),
                 membership.has_lease(),
+                membership.successors(self.member.now()),
             )
         });
         let is_member = |status: &&PeerStatus| matches!(status.part, MembershipRole::Member | MembershipRole::Leaving);
@@ -124,7 +126,13 @@ impl Node for ServiceNode {
             statuses.iter().filter(is_member).partition(|status| Some(status.node) == own);
         let own = describe(own.first()?);
         let peers = peers.into_iter().map(describe).collect();
-        Some(View { epoch: epoch.number, own, peers, has_lease, is_stalled })
+        let successors = successors.into_iter().map(crate::engine::lock_node).collect();
+        Some(View { epoch: epoch.number, own, peers, has_lease, is_stalled, successors })
+    }
+
+    fn resign(&self) {
+        self.nodes.core.handle(&self.member, LifecycleEvent::Failed(StopCause::Resigned));
+        self.member.input(membership::Input::Resign);
     }
 
     fn record(&self, event: &service::event::Event) {

@@ -389,6 +389,9 @@ impl Task {
             input.startable.retain(|startable| *startable != key);
             self.perform(key, action);
         }
+        if self.scheduler.could_move_to(&view.successors, &input) {
+            self.context.node.resign();
+        }
         let mut status = self.scheduler.status(&input);
         // See `Resources::may_start`.
         status.entries.retain(|key, entry| {

@@ -224,6 +224,7 @@ def path_outage(it):
 def lost_volume(it):
     """The path to the last volume fails until a peer has taken that volume over. The machine keeps its power."""
     it.expect(Harm.CRASHED if it.is_alone and it.site.extra_disks else Harm.DEAD, f"{PEER}|lease|the disk")
+    it.allows_takeover = it.is_alone and bool(it.machine.runs("redis-server"))
     peer = next(machine for machine in it.site.machines if machine is not it.machine)
     it.machine.disks[-1].set_fault(it.machine.number, "fail")
     status = f"lunfs status {list(peer.volumes)[-1]}"

@@ -11,6 +11,7 @@ from workload import DATABASE, WEB, DatabaseClient, Job, Logger, Program, WebCli
 
 AGENT = r"""#!/bin/sh
 while IFS== read -r key value; do case $key in action) action=$value ;; plug) plug=${0%/*}/$value ;; esac; done
+[ ! -e "${0%/*}/delay" ] || sleep "$(cat "${0%/*}/delay")"
 case $action in
 metadata) printf '<resource-agent><parameter name="plug"/>%s</resource-agent>' \
     "$(printf '<action name="%s"/>' on off status monitor)" ;;

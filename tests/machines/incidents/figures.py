@@ -18,7 +18,7 @@ INCIDENTS = (
     "cable",
     "one-way-link",
     "switch-restart",
-    "path-outage",
+    "lost-volume",
     "disk-outage",
     "full-volume",
     "power-cut",

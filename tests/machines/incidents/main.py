@@ -10,6 +10,7 @@ import time
 import traceback
 from pathlib import Path
 
+import failover
 import figures
 from bulk import Bulk
 from catalogue import Harm, Incident
@@ -42,9 +43,12 @@ def parse():
     modes = parser.add_mutually_exclusive_group()
     modes.add_argument("--recipe", choices=RECIPES, help="test a recipe of the manual instead")
     modes.add_argument("--figures", action="store_true", help="measure the table of docs/manual/incidents.md")
+    modes.add_argument("--failover", choices=failover.LIMITS_S, help="time power losses under Apache; needs apache2")
     modes.add_argument("plans", nargs="*", default=[], type=parse_plan, metavar="PLAN", help="default: from the seed")
     if parser.parse_args().figures:
         parser.set_defaults(**figures.OPTIONS, plans=figures.plans())
+    if parser.parse_args().failover:
+        parser.set_defaults(**failover.OPTIONS)
     return parser.parse_args()
 
 
@@ -84,6 +88,12 @@ def run_incidents(site, chance, options):
     return not any(turn.violations for turn in rounds)
 
 
+def run_mode(site, chance, options):
+    if options.failover:
+        return failover.measure(site, options.failover)
+    return RECIPES[options.recipe](site) if options.recipe else run_incidents(site, chance, options)
+
+
 def run(work, options):
     chance = random.Random(options.seed)
     count, fencing = chance.choice([2, 3, 5]), chance.choice(["agent", "none"])
@@ -101,7 +111,7 @@ def run(work, options):
     site = Site(work, count, disk, options.journal, extra_disks)
     try:
         site.start(fencing == "agent")
-        if not (RECIPES[options.recipe](site) if options.recipe else run_incidents(site, chance, options)):
+        if not run_mode(site, chance, options):
             return False
         for machine in reversed(site.machines):
             assert (result := site.unmount(machine))[0] == 0, result

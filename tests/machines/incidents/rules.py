@@ -16,7 +16,7 @@ RULES = {
     4: "everything works again 60 s after the cause is gone",
     5: "status names the cause while programs wait or fail",
     6: f"without an incident, no small call of a bystander takes more than {SMALL_CALL_S} s",
-    7: "after a power loss or a pulled cable, the web server is back within the limit for the disk",
+    7: "after the loss of power, cable or disk, the web server is back within the limit for the disk",
 }
 SPEED_RULES = 6, 7
 HEALING_S = 60

@@ -143,6 +143,11 @@ pub(super) async fn join(process: &Arc<Process>, host: Arc<dyn Frontend>) -> Res
     };
     let node = ClusterNode::start(path(true), settings, platform, Terms { frontend: Some(host), ..Terms::default() });
     node.admitted(std::future::pending()).await.map_err(|error| format!("{error:?}"))?;
-    node.set_times(Lease::MIN, DeadAfter::from_ms(process.sim.plan.dead_after_ms).unwrap());
+    let dead_after = DeadAfter::from_ms(process.sim.plan.dead_after_ms);
+    node.cluster_handle().request_times(node::runtime::TimesChange {
+        lease: Some(Lease::MIN),
+        dead_after,
+        drain: None,
+    });
     Ok(node)
 }

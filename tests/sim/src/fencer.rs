@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use cluster::area::descriptor::{Fences, HostProcess};
-use cluster::engine::io::{self as membership, FenceMethodKind};
+use cluster::engine::io::{self as membership, FenceMethodKind, PowerState};
 use cluster::epoch::Epoch;
 use cluster::id::{Nonce, Span};
 use futures_util::future::BoxFuture;
@@ -89,6 +89,14 @@ impl Fencer for Methods {
                 }
             }
             true
+        })
+    }
+
+    fn power_state(self: Arc<Self>, _: Member, target: Target) -> BoxFuture<'static, PowerState> {
+        Box::pin(async move {
+            let (sim, machine) = (&self.0.sim, machine_at((*target.descriptor.addresses[0].ip()).into()));
+            sim.sleep_between(MS, 300 * MS).await;
+            if sim.machines.lock()[machine].booted_at > sim.now() { PowerState::Off } else { PowerState::On }
         })
     }
 

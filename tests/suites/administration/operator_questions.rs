@@ -108,6 +108,86 @@ fn quota_paths_are_not_misread_and_limits_are_metrics_and_can_be_restored() {
 }
 
 #[test]
+fn settings_of_the_volume_apply_to_all_nodes_and_outlive_them() {
+    isolated("ask-volume-settings", include_str!("operator_questions/volume_settings.sh"));
+}
+
+#[test]
+fn a_remount_changes_the_settings_of_a_node_in_use() {
+    isolated("ask-node-settings", include_str!("operator_questions/remount.sh"));
+}
+
+#[test]
+fn one_command_turns_quotas_on_while_three_nodes_write() {
+    need::tools(&["setpriv"]);
+    isolated("ask-quotas-online", include_str!("operator_questions/quotas_online.sh"));
+}
+
+#[test]
+fn every_node_names_the_program_that_holds_a_deleted_file() {
+    isolated("ask-deleted", include_str!("operator_questions/deleted_files.sh"));
+}
+
+#[test]
+fn the_only_mount_point_may_be_omitted() {
+    isolated(
+        "ask-only-volume",
+        r##"
+        fails "no lunfs" lunfs service list
+        node a services
+        lunfs service add job -- sleep 600
+        says job lunfs service list
+        lunfs freeze
+        lunfs thaw
+        lunfs quota set --user 1000 --limit 1M
+        fails typo lunfs freeze typo
+        fails typo lunfs service stop ./typo job
+        lunfs service stop job
+        node b
+        fails "$here/b" lunfs freeze
+        lunfs umount a
+        lunfs umount b
+        "##,
+    );
+}
+
+#[test]
+fn doctor_and_restart_report_a_service_that_dies() {
+    isolated(
+        "ask-dying-service",
+        r##"
+        node a services
+        lunfs service add a job -- sh -c "test ! -e $here/broken || { sleep 0.5; exit 3; }; exec sleep 600"
+        lunfs doctor a
+        touch broken
+        fails job lunfs service restart a job
+        soon fails "PROBLEM .*job" lunfs doctor a
+        lunfs umount a
+        "##,
+    );
+}
+
+#[test]
+fn filefrag_finds_the_extents_of_a_file_on_a_block_device() {
+    need::tools(&["losetup", "filefrag"]);
+    isolated(
+        "ask-filefrag",
+        r##"
+        device=$(losetup -f --show volume.img)
+        trap 'losetup -d "$device"' EXIT
+        mkdir a
+        lunfs mount "$device" a -o addr=127.0.0.1
+        head -c 1M /dev/urandom > a/file
+        says "[1-9] extents? found" filefrag a/file
+        block=$(filefrag -v -b4096 a/file | awk '$1 == "0:" {print $4 + 0}')
+        sync a/file
+        cmp -n 4096 a/file <(dd if="$device" bs=4096 skip="$block" count=1 iflag=direct status=none)
+        lunfs umount a
+        "##,
+    );
+}
+
+#[test]
 fn a_refused_remount_does_not_print_the_password_of_an_agent() {
     isolated(
         "ask-remount",

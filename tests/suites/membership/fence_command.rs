@@ -3,6 +3,7 @@
 
 mod machines;
 mod mock_watchdog;
+mod power_loss;
 
 use std::fs::{File, Permissions};
 use std::io::Write;

@@ -84,11 +84,25 @@ pub(crate) fn start(request: &MountRequest) -> anyhow::Result<Option<PipeWriter>
     if live.is_some_and(|mount| spec::resolve(&request.spec).is_ok_and(|device| device == mount.source)) {
         bail!("{} is already mounted on {}", request.spec.display(), point.display());
     }
+    spawn(&point, address, token).map(Some)
+}
+
+/// Ends the monitor of the mount on `point`, and starts the one that `options` ask for.
+pub(crate) fn replace(point: &Path, options: &Options) -> Result<(), String> {
+    let start = || {
+        let token = token_of(options)?;
+        end_previous(point).ok();
+        options.metrics.map_or(Ok(()), |address| spawn(point, address, token).map(drop))
+    };
+    start().map_err(|error| format!("{error:#}"))
+}
+
+fn spawn(point: &Path, address: SocketAddr, token: Option<Token>) -> anyhow::Result<PipeWriter> {
     let listener = bind(address).with_context(|| {
         format!("metrics={address}: cannot listen; choose an address of this host and a free port for each mount")
     })?;
     let (reader, writer) = io::pipe()?;
-    command(std::env::current_exe()?, "supervisor", &point)
+    command(std::env::current_exe()?, "supervisor", point)
         .env_remove(secret_option::VARIABLE)
         .env(TOKEN_VARIABLE, token.as_ref().map(Token::hash).unwrap_or_default())
         .stdin(OwnedFd::from(listener))
@@ -96,7 +110,7 @@ pub(crate) fn start(request: &MountRequest) -> anyhow::Result<Option<PipeWriter>
         .stderr(Stdio::null())
         .spawn()
         .context("cannot start the monitor process")?;
-    Ok(Some(writer))
+    Ok(writer)
 }
 
 fn end_previous(point: &Path) -> io::Result<()> {

@@ -4,18 +4,20 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use anyhow::{anyhow, bail};
-use control::activity::{Activity, Contention};
+use control::activity::{Activity, Contention, NodeCounters};
 use control::faults::Faults;
 use control::quotas::QuotaUsage;
 use control::roster::Roster;
 use control::symptoms::Symptoms;
 use control::usage::Usage;
+use fs_core::quota::QuotaId;
 use inspect::health::{faults, view};
 use monitor::{Event, Source, Space, Status};
 use mounts::client::{ControlError, Daemon};
 use mounts::{mountinfo, target};
 
 use crate::commands::events;
+use crate::names::Names;
 use crate::output::escape;
 
 const EVENTS_MAX: usize = 100;
@@ -67,8 +69,18 @@ impl Source for MountSource {
         contention(&Daemon::at(&self.0)?, None).ok()
     }
 
+    fn node_counters(&self) -> Option<Vec<NodeCounters>> {
+        // No inode has this number, so the daemon looks up the holders of no contended glock.
+        Some(contention(&Daemon::at(&self.0)?, Some(0)).ok()?.nodes)
+    }
+
     fn usage(&self) -> Option<Usage> {
         let mut usage: Usage = Daemon::at(&self.0)?.reply_to(control::Command::Usage).ok()?;
+        let names = Names::read();
+        for user in usage.programs.iter_mut().flat_map(|program| &mut program.user) {
+            let name = user.parse().ok().and_then(|id| names.name(QuotaId::user(id)));
+            *user = escape(name.as_ref().unwrap_or(user).as_bytes());
+        }
         let programs = usage.programs.iter_mut();
         let texts =
             programs.flat_map(|it| [&mut it.node, &mut it.call].into_iter().chain(&mut it.name).chain(&mut it.path));

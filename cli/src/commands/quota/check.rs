@@ -12,7 +12,7 @@ use fs_core::quota::{QuotaId, SetQuota, request_recount};
 use inspect::volume::processors;
 use node::admin::offline::{self, Access};
 
-use super::source::{Source, locate};
+use super::source::{Source, daemon_of, locate};
 use super::{directories, kind_name};
 use crate::names::Names;
 use crate::output::Printer;
@@ -62,8 +62,17 @@ pub(super) fn run<W: Write>(
     out: &mut Printer<W>,
 ) -> anyhow::Result<ExitCode> {
     let (path, is_mounted) = locate(spec)?;
+    if is_mounted && repair && !only_directories {
+        let _reporting = crate::commands::settings::report_count();
+        daemon_of(&path)?.call(control::Command::RecountQuotas)?;
+        out.field("recounted", true)?;
+        return Ok(ExitCode::SUCCESS);
+    }
     if is_mounted {
-        anyhow::bail!("cannot check quotas while the volume is mounted; unmount it first");
+        anyhow::bail!(
+            "cannot check quotas while the volume is mounted; unmount it first, or count the usage of users and groups \
+             again with --repair"
+        );
     }
     if repair {
         // Mounting and unmounting replays the journals, frees unlinked inodes and empties the quota change files.

@@ -25,8 +25,9 @@ use crate::waiting::explain_waits;
 
 /// Show and set user, group and directory quotas
 ///
-/// User and group limits are enforced on mounts with -o quota=on; -o quota=account only tracks usage. Directory limits
-/// are enforced on every mount, also for root. Root can set limits and see all quotas; other users can see their own.
+/// The first limit for a user or a group turns their quotas on for all nodes, and counts the usage; see 'lunfs set'.
+/// Directory limits are always enforced, also for root. Root can set limits and see all quotas; other users can see
+/// their own.
 #[derive(Debug, Args)]
 pub(crate) struct QuotaCommand {
     /// A directory on the mounted volume, or the block device, image file or .vhdx file
@@ -71,10 +72,10 @@ enum QuotaAction {
     },
     /// Print a shell script that sets all limits; to restore them, run: sh FILE MOUNTPOINT
     Export,
-    /// Compare the quota file with actual usage (the volume must be unmounted)
+    /// Compare the quota file with actual usage
     ///
-    /// Changes made on a mount with quota=off are missing from the quota file until it is repaired. Exits with status 1
-    /// if there are differences.
+    /// Exits with status 1 if there are differences. A mounted volume needs --repair, which counts the usage of users
+    /// and groups again.
     Check {
         /// Write the actual usage to the quota file
         #[arg(long)]
@@ -159,11 +160,15 @@ impl QuotaCommand {
             }
             QuotaAction::Set { whose, limit, warn } => {
                 let id = whose.id(&names)?;
-                change()?.close_after(|source| {
-                    let set = source.set(id, &in_blocks(source, *limit, *warn))?;
+                let mut source = change()?;
+                let set = source.set(id, &in_blocks(&source, *limit, *warn))?;
+                if set.limit_blocks > 0 || set.warn_blocks > 0 {
+                    source.turn_on()?;
+                }
+                source.close_after(|source| {
                     warn_about(&set, source.mode());
                     plausibility::warn(source, &self.spec);
-                    show_one(source, &set, &names, out)
+                    show_one(source, &source.get(id)?, &names, out)
                 })?;
             }
             QuotaAction::Export if self.json => anyhow::bail!("export prints a script; for JSON, use report"),
@@ -179,7 +184,7 @@ fn in_blocks(source: &Source, limit_bytes: Option<u64>, warn_bytes: Option<u64>)
     SetQuota { limit_blocks: limit_bytes.map(blocks), warn_blocks: warn_bytes.map(blocks), used_blocks: None }
 }
 
-/// These are not errors: limits may be set before quotas are turned on, and one level before the other.
+/// These are not errors: the operator may only want to track usage, and sets one level before the other.
 fn warn_about(quota: &Quota, mode: Option<QuotaMode>) {
     let warn = |text| eprintln!("lunfs quota: warning: {text}");
     if quota.limit_blocks == 0 {
@@ -192,7 +197,7 @@ fn warn_about(quota: &Quota, mode: Option<QuotaMode>) {
         warn("the limit is a single block; a size without a unit (K, M, G, T) is in bytes");
     }
     if matches!(mode, Some(QuotaMode::Off | QuotaMode::Account)) {
-        warn("this mount does not enforce limits; mount the volume with -o quota=on");
+        warn("the volume does not enforce limits; run: lunfs set MOUNTPOINT quota=on");
     }
 }
 

@@ -38,11 +38,11 @@ fn compare(source: &Source, spec: &Path) -> anyhow::Result<Option<String>> {
     Ok((of_files.abs_diff(counted) > TOLERANCE_BYTES + used / 50).then(|| {
         format!(
             "the quotas count {} MiB, but files take about {} MiB. Unless other nodes have just written the \
-             difference, the volume was used without quotas, and limits will not hold. Unmount it on all nodes and \
-             run: lunfs quota {} check --repair",
+             difference, the volume was used without quotas, and limits will not hold. Run: \
+             lunfs quota {} check --repair",
             counted >> 20,
             of_files >> 20,
-            escape(volume.device.as_os_str().as_encoded_bytes())
+            escape(volume.mounted_on.as_os_str().as_encoded_bytes())
         )
     }))
 }

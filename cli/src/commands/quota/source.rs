@@ -3,11 +3,17 @@
 use std::io;
 use std::path::Path;
 
+use anyhow::Context;
 use fs_core::quota::{Quota, QuotaId, QuotaKind, QuotaMode, SetQuota};
 use fuse::quota::{Mounted, Record, kind, mode, set};
+use mounts::client::{ControlError, Daemon};
 use mounts::registry::{Registered, State};
 use mounts::spec;
 use node::admin::offline::{Access, Offline};
+use rustix::io::Errno;
+
+use crate::commands::settings;
+use crate::output::printable;
 
 /// The way in which the command accesses a volume.
 pub(super) enum Source {
@@ -25,6 +31,11 @@ pub(super) fn locate(spec: &Path) -> anyhow::Result<(std::path::PathBuf, bool)> 
     let device = spec::resolve(spec)?;
     let serving = Registered::serving(&device).filter(|daemon| daemon.record.state == State::Serving);
     Ok(serving.map_or((device, false), |daemon| (daemon.record.mounted_on, true)))
+}
+
+/// The daemon of the mount that `directory` is on.
+pub(super) fn daemon_of(directory: &Path) -> anyhow::Result<Daemon> {
+    directory.canonicalize()?.ancestors().find_map(Daemon::at).context("not on a mounted lunfs volume")
 }
 
 impl Source {
@@ -111,6 +122,29 @@ impl Source {
         }
     }
 
+    /// Turns user and group quotas on if they are off.
+    pub(super) fn turn_on(&mut self) -> anyhow::Result<()> {
+        match self {
+            Self::Mount { directory, mode: mode @ QuotaMode::Off, .. } => {
+                match settings::set(&daemon_of(directory)?, vec!["quota=on".to_owned()]) {
+                    Ok(_) => *mode = QuotaMode::On,
+                    // During an upgrade, each node still needs the mount option.
+                    Err(ControlError::OldDaemon { .. }) => {}
+                    Err(ControlError::Refused { errno, message }) if errno == Errno::OPNOTSUPP.raw_os_error() => {
+                        eprintln!("lunfs quota: warning: {}", printable(&message));
+                    }
+                    Err(error) => return Err(error).context("the limit is stored, but quotas could not be turned on"),
+                }
+            }
+            Self::Mount { .. } => {}
+            Self::Device { volume, .. } => volume.run(async |fs| match fs.quota_setting() {
+                Some(setting) if setting.mode.accounts() => Ok(()),
+                _ => fs.set_quota_mode(QuotaMode::On, false).await,
+            })?,
+        }
+        Ok(())
+    }
+
     pub(super) fn sync(&self) -> anyhow::Result<()> {
         match self {
             Self::Mount { mounted, .. } => mounted.sync().map_err(explain),
@@ -177,10 +211,10 @@ pub(super) fn explain(error: io::Error) -> anyhow::Error {
         io::ErrorKind::InvalidInput => {
             "the mount's daemon does not support this request; it runs a different version of lunfs"
         }
-        _ if error.raw_os_error() == Some(rustix::io::Errno::NOTTY.raw_os_error()) => {
+        _ if error.raw_os_error() == Some(Errno::NOTTY.raw_os_error()) => {
             "not on a mounted lunfs volume; specify a directory on one, or a device"
         }
-        _ if error.raw_os_error() == Some(rustix::io::Errno::OPNOTSUPP.raw_os_error()) => {
+        _ if error.raw_os_error() == Some(Errno::OPNOTSUPP.raw_os_error()) => {
             "the volume is corrupt: it has no quota file; repair it with fsck.lunfs"
         }
         _ => return anyhow::Error::new(error).context("the quota request to the mount's daemon failed"),

@@ -6,6 +6,7 @@ use std::path::Path;
 use cluster::area::survey::Survey;
 use control::faults::Faults;
 use control::roster::{Offline, Roster};
+use control::settings::Settings;
 use control::symptoms::{LastScrub, Memory};
 use control::{NodeState, NodeStatus, Nodes};
 use fs_core::types::attr::Timestamp;
@@ -62,9 +63,21 @@ pub(super) fn show_mount(
         Ok(None) => out.field("shared", Explained(false, "the volume has no cluster area".to_owned()))?,
         Err(_) => {}
     }
+    show_settings(out, &replies.settings)?;
     out.field("device", escape(device.as_os_str().as_encoded_bytes()))?;
     symptoms.memory.map_or(Ok(()), |memory| show_memory(out, memory))?;
     out.end().map(|()| summarize(&problems, &healthy).0)
+}
+
+/// The text omits the settings that have a line of their own.
+fn show_settings(out: &mut Printer<impl Write>, settings: &Settings) -> io::Result<()> {
+    let values = settings.values.iter().map(|it| (escape(it.name.as_bytes()), escape(it.value.as_bytes())));
+    if out.is_json() {
+        return out.field("settings", Value::from_iter(values));
+    }
+    let others = values.filter(|(name, _)| !["lease", "dead_after", "cache"].contains(&name.as_str()));
+    let line = others.map(|(name, value)| format!("{name}={value}")).reduce(|line, next| format!("{line} {next}"));
+    out.field_if("settings", line)
 }
 
 fn show_last_scrub(out: &mut Printer<impl Write>, scrub: Option<&LastScrub>) -> io::Result<()> {
@@ -279,9 +292,17 @@ mod tests {
     fn printed(json: bool, report: &Report) -> String {
         let mut bytes = Vec::new();
         let mut out = Printer::on(&mut bytes, Format { json });
-        let (services, fencing, roster, symptoms, full_quotas) = Default::default();
-        let replies =
-            Replies { report: report.clone(), services, fencing, faults: None, roster, symptoms, full_quotas };
+        let (services, fencing, roster, symptoms, full_quotas, settings) = Default::default();
+        let replies = Replies {
+            report: report.clone(),
+            services,
+            fencing,
+            faults: None,
+            roster,
+            symptoms,
+            full_quotas,
+            settings,
+        };
         show_mount(&mut out, Path::new("/m"), Path::new("/dev/x"), &replies).unwrap();
         let _exit_code = out.finish().unwrap();
         String::from_utf8(bytes).unwrap()

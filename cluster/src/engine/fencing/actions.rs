@@ -80,7 +80,12 @@ impl Engine {
             {
                 self.heartbeat.schedule_by(from);
             }
+            let drained_at = self.drained_after_power_loss(node);
+            if let Some(at) = drained_at.filter(|at| self.view.read_began < *at) {
+                self.heartbeat.schedule_by(at);
+            }
             let success = success.filter(|(confirmation, from)| match confirmation {
+                FencingConfirmation::Agent if drained_at.is_some_and(|at| self.view.read_began >= at) => true,
                 FencingConfirmation::Reservation => {
                     self.view.read_began >= *from && self.has_no_lease(node) || mutant!(FencedWithLease)
                 }
@@ -160,7 +165,7 @@ impl Engine {
         let members = || self.epoch.members.iter().filter_map(|it| self.view.descriptor(it.nonce));
         // Once a node of the other boot is live, `reboot_effective_at` tells a reboot from a twin.
         let is_live = |node: &NodeDescriptor| self.live_descriptors().any(|it| it.host.same_boot(&node.host));
-        let is_running = self.view.unchanged_for(victim.slot) < dead_after
+        let is_running = self.view.unchanged_for(victim.slot) < dead_after && !self.is_reported_off(victim)
             || self.live_descriptors().chain(members()).any(|it| it.host.same_boot(&peer.host))
             || members().any(|it| peer.host.rebooted(&it.host) && !is_live(it));
         self.view.read_began < self.epoch_since || is_running && waited < self.times().single_evidence().max(dead_after)
@@ -213,7 +218,7 @@ impl Engine {
     pub(crate) fn handle_fence_result(&mut self, victim: NodeId, method: FenceMethodKind, succeeded: bool, now: Tick) {
         let methods =
             self.view.descriptor_of(victim).map_or_else(Vec::new, |descriptor| self.fence_methods(victim, descriptor));
-        let drained = now.after(self.times().drain());
+        let drained = now.after(self.drain());
         let retry_at = now.after(self.times().lease);
         let Some(attempt) = self.fencing.attempts.get_mut(&victim) else { return };
         if attempt.in_flight != Some(method) {

@@ -130,7 +130,7 @@ impl Engine {
         }
         let stale = self.view.unchanged_for(node.slot);
         let times = self.lease_of(node).times();
-        if descriptor.watchdog > Span(0) && stale >= watchdog_dead(times, descriptor.watchdog) {
+        if descriptor.watchdog > Span(0) && stale >= watchdog_dead(times, descriptor.watchdog, self.drain()) {
             return Some(FencingConfirmation::Watchdog);
         }
         if mutant!(SilenceConfirmsFencing) && stale >= times.cold_wait() {
@@ -150,7 +150,7 @@ impl Engine {
 
     /// The lease in the last heartbeat of `node`. If that is unreadable, the longest lease that the node can have
     /// known.
-    fn lease_of(&self, node: NodeId) -> Lease {
+    pub(crate) fn lease_of(&self, node: NodeId) -> Lease {
         let record = self.view.slot(node.slot).and_then(|view| view.register.as_ref().ok());
         let known = record.map_or(self.epoch.lease, |record| record.decided.lease.max(self.epoch.lease));
         self.view.heartbeat_of(node).map_or(known, |heartbeat| heartbeat.lease)
@@ -171,7 +171,7 @@ impl Engine {
     /// `Some` if `node` itself or a same-host peer reports that it has drained. The value is whether a write of its
     /// register may still reach the disk.
     pub(crate) fn declared_drained(&self, node: NodeId, now: Tick) -> Option<bool> {
-        let own = self.incarnations.drained(self.times().drain(), now).find(|(drained, _)| *drained == node);
+        let own = self.incarnations.drained(self.drain(), now).find(|(drained, _)| *drained == node);
         own.map(|(_, in_doubt)| in_doubt).or_else(|| self.view.drained(node))
     }
 
@@ -197,7 +197,7 @@ impl Engine {
         if self.view.join_requests().any(|(_, request)| request.reports_reboot(ended)) {
             return Some(Tick(0));
         }
-        let drain = self.times().drain();
+        let drain = self.drain();
         let advanced_at = self.view.slot(node.slot).and_then(SlotView::advanced_at);
         let received_at = self.last_received(node);
         // Its last heartbeat may have reached the disk late, and have been read later still.
@@ -248,7 +248,7 @@ impl Engine {
 }
 
 /// How long heartbeats must be missing before the watchdog confirms fencing. A node arms it before it has a lease.
-fn watchdog_dead(times: Times, watchdog: Span) -> Span {
-    let needed = times.watchdog_dead(watchdog);
-    if mutant!(WatchdogWithoutDrain) { Span(needed.0.saturating_sub(times.drain().0)) } else { needed }
+fn watchdog_dead(times: Times, watchdog: Span, drain: Span) -> Span {
+    let needed = times.watchdog_dead(watchdog, drain);
+    if mutant!(WatchdogWithoutDrain) { Span(needed.0.saturating_sub(drain.0)) } else { needed }
 }

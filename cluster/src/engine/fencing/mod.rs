@@ -3,4 +3,5 @@
 pub(super) mod actions;
 pub(super) mod confirmations;
 pub(super) mod incarnations;
+pub(super) mod power;
 pub(super) mod stop_reports;

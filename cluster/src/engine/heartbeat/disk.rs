@@ -184,7 +184,7 @@ impl Engine {
     fn begin_heartbeat(&mut self, now: Tick) {
         self.heartbeat.began = now;
         // Recovery of a same-host peer can begin when its writes have drained, without waiting for a regular heartbeat.
-        if let Some(at) = self.incarnations.next_drained_at(self.times().drain(), now) {
+        if let Some(at) = self.incarnations.next_drained_at(self.drain(), now) {
             self.heartbeat.schedule_by(at);
         }
         self.heartbeat.lease = self.epoch.lease;
@@ -236,7 +236,7 @@ impl Engine {
     }
 
     fn write_join_request(&mut self, sector: u16, withdrawn: bool, now: Tick) {
-        let stopped = self.incarnations.drained(self.times().drain(), now).take(DRAINED_COUNT_MAX);
+        let stopped = self.incarnations.drained(self.drain(), now).take(DRAINED_COUNT_MAX);
         let (drained, in_doubt) = stopped.unzip();
         let request = JoinRequest {
             nonce: self.nonce,
@@ -438,7 +438,8 @@ impl Engine {
         let took = now.since(self.heartbeat.began);
         self.heartbeat.latency = took;
         self.gather_evidence(now);
-        self.adopt_setting();
+        self.adopt_settings();
+        self.prune_contacts();
         self.identify_applicants(now);
         let decided = self.view.decided().filter(|epoch| epoch.number > self.epoch.number);
         if let Some(decided) = decided.cloned() {
@@ -455,6 +456,7 @@ impl Engine {
             | Phase::Left => {}
         }
         if matches!(self.phase, Phase::Member { .. }) {
+            self.ask_power_if_due(now);
             self.collect_confirmations(now);
             self.update_proposal(now);
         }

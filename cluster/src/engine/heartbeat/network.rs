@@ -56,7 +56,7 @@ impl Engine {
         let silent = self.times().net_silent();
         self.received_at.retain(|_, at| now.since(*at) < silent);
         self.replied_at.retain(|_, at| now.since(*at) < silent);
-        self.report_stop_if_leaving(now);
+        self.send_stop_reports(now);
         if !matches!(self.phase, Phase::Draining { .. } | Phase::Finishing { .. }) {
             for node in self.epoch.members.clone() {
                 if node.nonce != self.nonce {

@@ -6,4 +6,5 @@ pub(super) mod paxos;
 pub(super) mod proposal;
 pub(crate) mod releases;
 pub mod resume;
+pub(super) mod settings;
 pub mod stall;

@@ -64,9 +64,12 @@ impl Engine {
     }
 
     /// How long this node leaves the next proposal to members of lower rank. The exit of a process is known only on its
-    /// host, so in that case only the members there take turns.
+    /// host, so in that case only the members there take turns. No other member knows the reply of this node's agent.
     fn proposal_delay(&self) -> Span {
         let Phase::Member { node: me } = self.phase else { return Span(u64::MAX) };
+        if self.proposal.suspects.iter().any(|node| self.is_reported_off(*node)) {
+            return Span(0);
+        }
         let host = self.config.descriptor.host;
         let is_same_host = |slot: &SlotNo| {
             let descriptor = self.epoch.member(*slot).and_then(|node| self.view.descriptor_of(node));
@@ -153,7 +156,7 @@ impl Engine {
             if let Some(at) = dead_at {
                 self.heartbeat.schedule_by(at);
             }
-            if self.is_unsupported(node.nonce) {
+            if self.is_unsupported(node.nonce) || self.is_reported_off(node) || self.has_resigned(node) {
                 suspects.push(node);
             } else if has_stopped || self.incarnations.has_exited(node) || self.declared_drained(node, now).is_some() {
                 if self.view.unchanged_for(node.slot) >= times.single_evidence() {

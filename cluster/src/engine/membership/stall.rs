@@ -14,11 +14,11 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use crate::area::descriptor::Fences;
-use crate::area::tolerance::{Setting, Tolerance};
+use crate::area::tolerance::Tolerance;
 use crate::engine::Engine;
 use crate::epoch::MEMBER_COUNT_MAX;
 use crate::id::{NodeId, Nonce, Span, Tick};
-use crate::times::{DeadAfter, Lease};
+use crate::times::DeadAfter;
 
 /// The maximum number of probes that wait for the driver. Further ones are dropped, as the network might drop them.
 const PROBES_MAX: usize = 4 * MEMBER_COUNT_MAX;
@@ -41,7 +41,6 @@ pub enum StallProbe {
 /// The stall tolerance state of an engine.
 #[derive(Debug, Default)]
 pub(crate) struct StallState {
-    setting: Option<Setting>,
     runs_services: bool,
     /// How long the current heartbeat allows services to run; `None`: only for the lease.
     stated: Option<DeadAfter>,
@@ -71,7 +70,7 @@ struct Contact {
 
 impl StallState {
     pub(crate) fn begin_incarnation(&mut self) {
-        *self = Self { setting: self.setting, runs_services: self.runs_services, ..Self::default() };
+        *self = Self { runs_services: self.runs_services, ..Self::default() };
     }
 
     pub(crate) fn send(&mut self, to: Nonce, probe: StallProbe) {
@@ -86,12 +85,6 @@ impl StallState {
 }
 
 impl Engine {
-    pub(crate) fn set_dead_after(&mut self, dead_after: DeadAfter, now: Tick) {
-        let serial = self.stall.setting.map_or(0, |setting| setting.serial).saturating_add(1);
-        self.stall.setting = Some(Setting { serial, dead_after });
-        self.heartbeat.schedule_by(now);
-    }
-
     pub(crate) fn set_runs_services(&mut self, runs: bool, now: Tick) {
         if runs && !self.stall.runs_services {
             self.heartbeat.schedule_by(now);
@@ -108,15 +101,6 @@ impl Engine {
     /// The next probe to send, and its receiver. To be called after every input until there is none.
     pub fn poll_probe(&mut self) -> Option<(Nonce, StallProbe)> {
         self.stall.probes.pop_front()
-    }
-
-    /// The `dead_after` that this node states: the volume's setting, but at least the lease.
-    #[must_use]
-    pub fn dead_after(&self) -> DeadAfter {
-        let lease = self.epoch.lease;
-        // Early 0.1.0 stored an explicit lease without a setting, and evicted after that lease.
-        let unset = if lease == Lease::DEFAULT { DeadAfter::DEFAULT } else { lease.into() };
-        self.stall.setting.map_or(unset, |setting| setting.dead_after).max(lease.into())
     }
 
     /// When this node must begin to stop its services. No peer takes over before
@@ -146,11 +130,11 @@ impl Engine {
         if !mutant!(ShorterDeadAfterAppliedLate) {
             stall.allowed = stall.allowed.min(stall.stated);
         }
-        Tolerance { dead_after, runs_services: stall.runs_services, setting: stall.setting }
+        Tolerance { dead_after, runs_services: stall.runs_services, settings: self.settings }
     }
 
     pub(crate) fn heartbeat_failed(&mut self, now: Tick) {
-        self.stall.late_until = now.after(self.times().drain());
+        self.stall.late_until = now.after(self.drain());
     }
 
     /// Notes that the heartbeat that began at `began` has renewed the lease.
@@ -162,10 +146,14 @@ impl Engine {
         }
     }
 
-    /// After a read, adopts the newest `dead_after` setting in any heartbeat, and drops the contacts of departed nodes.
-    pub(crate) fn adopt_setting(&mut self) {
-        let settings = self.view.slots().filter_map(|(_, view)| view.tolerance?.setting);
-        self.stall.setting = settings.max().max(self.stall.setting);
+    /// When the last heartbeat began that has renewed the lease. The settings of that time are on the disk.
+    #[must_use]
+    pub const fn renewed_at(&self) -> Tick {
+        self.stall.renewed
+    }
+
+    /// Drops the contacts of departed nodes.
+    pub(crate) fn prune_contacts(&mut self) {
         let epoch = &self.epoch;
         self.stall.peers.retain(|nonce, _| epoch.lists_nonce(*nonce));
     }
@@ -190,6 +178,14 @@ impl Engine {
     /// When the last datagram of a member or victim arrived.
     pub(crate) fn last_received(&self, node: NodeId) -> Option<Tick> {
         self.stall.contact(node).received
+    }
+
+    /// Whether the member `node` answers this node's probes, and has sent none of its own for `span`. It has then been
+    /// renewing its lease.
+    pub(crate) fn has_had_disk(&self, node: NodeId, span: Span, now: Tick) -> bool {
+        let contact = self.stall.contact(node);
+        let is_stalled = contact.probed.is_some_and(|at| now.since(at) < span) && !mutant!(ResignsInCommonStall);
+        now.since(contact.confirmed) < self.times().net_silent() && !is_stalled
     }
 
     /// The time at which `node` will have been silent on both disk and network for `span`, if it stays silent.
@@ -230,7 +226,7 @@ impl Engine {
     }
 
     pub(crate) fn probe_received(&mut self, from: Nonce, probe: StallProbe, now: Tick) {
-        if !self.epoch.lists_nonce(from) || self.handle_stop_probe(from, probe) {
+        if !self.epoch.lists_nonce(from) || self.handle_stop_probe(from, probe, now) {
             return;
         }
         let may_reply = self.member().is_some() && self.epoch.member_by_nonce(from).is_some();
@@ -251,8 +247,12 @@ impl Engine {
         }
     }
 
-    /// Whether a victim's service deadline, and its time to stop the services, have certainly passed.
+    /// Whether a victim's services are gone: it has resigned, its machine is off, or its service deadline and its time
+    /// to stop them have certainly passed.
     pub(crate) fn has_stopped_services(&self, victim: NodeId, now: Tick) -> bool {
+        if self.has_resigned(victim) || self.is_reported_off(victim) {
+            return true;
+        }
         let tolerance = self.tolerance_of(victim).filter(|tolerance| tolerance.runs_services);
         let (Some(Tolerance { dead_after, .. }), Some(heartbeat)) = (tolerance, self.view.heartbeat_of(victim)) else {
             return true;

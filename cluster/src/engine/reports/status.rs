@@ -114,7 +114,9 @@ impl Engine {
                     is_suspended: if is_self {
                         self.is_suspended
                     } else {
-                        state == Some(State::Suspended) && !may_be_new(node)
+                        // A peer that has lost the disk cannot write that it is suspended.
+                        let lacks_disk = state.is_some() && self.has_no_lease(node) && senders.contains(node.slot);
+                        state == Some(State::Suspended) && !may_be_new(node) || lacks_disk
                     },
                     heartbeat_age: if is_self {
                         now.since(self.heartbeat.began())

@@ -1,6 +1,6 @@
 //! Parses the mount options after `-o`, as [`table::TABLE`] defines them.
 
-pub(super) mod table;
+pub(crate) mod table;
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -29,9 +29,10 @@ pub struct Options {
     pub foreground: bool,
     /// Single-node mode: no other node may mount the volume meanwhile.
     pub single: bool,
-    /// This node's name, addresses, lease and fencing method.
+    /// This node's name, addresses and fencing method.
     pub identity: Identity,
-    /// The `dead_after` that this mount sets for the whole cluster.
+    /// The lease and the `dead_after` that this mount sets for the whole cluster.
+    pub lease: Option<Lease>,
     pub dead_after: Option<DeadAfter>,
     /// `coherence=strict`
     pub is_strict: bool,
@@ -84,6 +85,7 @@ impl Default for Options {
             foreground: false,
             single: false,
             identity: Identity::default(),
+            lease: None,
             dead_after: None,
             is_strict: false,
             has_local_locks: false,
@@ -130,16 +132,13 @@ impl Options {
         } else {
             Synchronous::Asked
         };
-        if let Some(dead_after) = options.dead_after {
-            let fitting = Lease::from_ms(dead_after.as_ms()).map_or(Lease::DEFAULT, |lease| lease.min(Lease::DEFAULT));
-            if DeadAfter::from(*options.identity.lease.get_or_insert(fitting)) > dead_after {
-                return Err(OptionError::BadValue {
-                    option: format!("dead_after={}", f64::from(dead_after.as_ms()) / 1000.0),
-                    expected: "must not be shorter than the lease".to_owned(),
-                });
-            }
-        }
+        check_times(options.lease, options.dead_after)?;
         Ok(options)
+    }
+
+    /// These options, followed by those in `list`, which must be options of the daemon.
+    pub(crate) fn followed_by(mut self, list: &str) -> Result<Self, OptionError> {
+        split(list).try_for_each(|option| self.apply(option)).map(|()| self)
     }
 
     /// Refuses options that need `single`, and `services` together with `single`.
@@ -221,6 +220,16 @@ impl Options {
     /// The options that were given for `setting`, in order.
     pub(super) fn given_for(&self, setting: &str) -> impl DoubleEndedIterator<Item = &String> {
         self.given.iter().filter(move |(name, _)| *name == setting).map(|(_, option)| option)
+    }
+}
+
+pub(super) fn check_times(lease: Option<Lease>, dead_after: Option<DeadAfter>) -> Result<(), OptionError> {
+    match lease.zip(dead_after) {
+        Some((lease, dead_after)) if DeadAfter::from(lease) > dead_after => Err(OptionError::BadValue {
+            option: format!("dead_after={}", f64::from(dead_after.as_ms()) / 1000.0),
+            expected: "must not be shorter than the lease".to_owned(),
+        }),
+        _ => Ok(()),
     }
 }
 

@@ -131,7 +131,8 @@ fn norecovery_implies_read_only() {
 fn errors_panic_is_refused() {
     assert!(parse("errors=withdraw").is_ok());
     assert!(matches!(parse("errors=panic"), Err(OptionError::Panic)));
-    assert!(matches!(parse("errors=remount-ro"), Err(OptionError::UnknownOption(_))));
+    assert!(parse("errors=remount-ro").is_ok());
+    assert!(matches!(parse("errors=continue"), Err(OptionError::BadValue { .. })));
 }
 
 #[test]
@@ -152,14 +153,14 @@ fn node_addr_and_port_set_the_identity() {
 }
 
 #[test]
-fn dead_after_shortens_the_default_lease_and_refuses_a_longer_explicit_one() {
+fn dead_after_refuses_a_longer_lease() {
     let times = |list| {
         let options = parse(list).unwrap();
-        (options.identity.lease.map(|lease| lease.as_ms()), options.dead_after.map(|time| time.as_ms()))
+        (options.lease.map(|lease| lease.as_ms()), options.dead_after.map(|time| time.as_ms()))
     };
     assert_eq!(times("rw"), (None, None));
-    assert_eq!(times("dead_after=9,dead_after=120"), (Some(2500), Some(120_000)));
-    assert_eq!(times("dead_after=1.5"), (Some(1500), Some(1500)));
+    assert_eq!(times("dead_after=9,dead_after=120"), (None, Some(120_000)));
+    assert_eq!(times("dead_after=1.5"), (None, Some(1500)));
     assert_eq!(times("dead_after=20,lease=10"), (Some(10_000), Some(20_000)));
     for wrong in
         ["dead_after=0.5", "dead_after=301", "dead_after=nan", "dead_after=", "dead_after", "lease=8,dead_after=7"]
@@ -170,8 +171,8 @@ fn dead_after_shortens_the_default_lease_and_refuses_a_longer_explicit_one() {
 
 #[test]
 fn lease_and_fence_are_parsed_and_validated() {
-    let identity = parse(r#"lease=2.5,fence="agent:fence_virt,port=a""#).unwrap().identity;
-    assert_eq!(identity.lease.unwrap().as_ms(), 2500);
+    let Options { identity, lease, .. } = parse(r#"lease=2.5,fence="agent:fence_virt,port=a""#).unwrap();
+    assert_eq!(lease.unwrap().as_ms(), 2500);
     assert!(matches!(identity.fencing.method, Method::Agent(agent) if agent.program == "fence_virt"));
     for wrong in ["lease=0.5", "lease=61", "lease=-1", "lease=nan", "lease=inf", "lease=", "fence=none"] {
         assert!(matches!(parse(wrong), Err(OptionError::BadValue { .. })), "{wrong}");

@@ -1,4 +1,4 @@
-//! Defines every mount option: its names, its effect on [`Options`], and whether a remount may change it.
+//! Defines every mount option: its names, its effect on [`Options`], and the setting that it belongs to.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -16,7 +16,7 @@ use self::Syntax::{Flag, Ignored, IgnoredFlag, Kernel, Panic, Required, Security
 use super::Options;
 
 /// The error describes the valid values.
-type Parsed<T> = Result<T, &'static str>;
+pub(in crate::system) type Parsed<T> = Result<T, &'static str>;
 
 /// The form and the effect of an option.
 pub(in crate::system) enum Syntax {
@@ -129,7 +129,7 @@ pub(in crate::system) const TABLE: &[(&[&str], Syntax, Record)] = &[
     (&["quota"], Flag(|o| o.fs.quota = QuotaMode::On), PartOf("quota")),
     (&["noquota"], Flag(|o| o.fs.quota = QuotaMode::Off), PartOf("quota")),
     (&["quota"], Value(|o, v| quota_mode(v).map(|it| o.fs.quota = it)),
-        Formatted("quota", |o| word_for(QUOTA_MODES, &o.fs.quota))),
+        Formatted("quota", |o| Some(quota_word(o.fs.quota)))),
     (&["quota_quantum"], Value(|o, v| seconds(v).map(|it| o.fs.quota_quantum = it)),
         Formatted("quota_quantum", |o| Some(o.fs.quota_quantum.as_secs().to_string()))),
     (&["data"], Value(|o, v| data_order(v).map(|it| o.fs.data = it)),
@@ -148,7 +148,7 @@ pub(in crate::system) const TABLE: &[(&[&str], Syntax, Record)] = &[
         Formatted("addr", |o| o.identity.addresses.iter().map(ToString::to_string).reduce(|a, b| format!("{a},{b}")))),
     (&["port"], Value(|o, v| v.parse().map(|it| o.identity.port = it).or(Err("expected a port number"))),
         Formatted("port", |o| (o.identity.port != 0).then(|| o.identity.port.to_string()))),
-    (&["lease"], Value(|o, v| lease(v).map(|it| o.identity.lease = Some(it))), AsGiven("lease", in_seconds)),
+    (&["lease"], Value(|o, v| lease(v).map(|it| o.lease = Some(it))), AsGiven("lease", in_seconds)),
     (&["dead_after"], Value(|o, v| dead_after(v).map(|it| o.dead_after = Some(it))), AsGiven("dead_after", in_seconds)),
     (&["fence"], Value(|o, v| v.parse().map(|it| o.identity.fencing.method = it)), AsGiven("fence", method_name)),
     (&["watchdog"], Value(watchdog), AsGiven("watchdog", |_| None)),
@@ -162,12 +162,14 @@ pub(in crate::system) const TABLE: &[(&[&str], Syntax, Record)] = &[
     // The daemon.
     (&["foreground"], Flag(|o| o.foreground = true), If("foreground", |o| o.foreground)),
     (&["services"], Flag(|o| o.runs_services = true), If("services", |o| o.runs_services)),
+    (&["noservices"], Flag(|o| o.runs_services = false), PartOf("services")),
     (&["noidmap"], Flag(|o| o.refuses_idmap = true), If("noidmap", |o| o.refuses_idmap)),
     (&["io_uring"], Flag(|o| o.io_uring = true), If("io_uring", |o| o.io_uring)),
     (&["no_io_uring"], Flag(|o| o.io_uring = false), If("io_uring", |o| !o.io_uring)),
     (&["transport"], Value(|o, v| meaning(TRANSPORTS, v, "expected native or fuser").map(|it| o.transport = it)),
         Formatted("transport", |o| word_for(TRANSPORTS, &o.transport))),
     (&["metrics"], Required(|o, v| metrics(v).map(|it| o.metrics = Some(it))), AsGiven("metrics", with_ip_address)),
+    (&["nometrics"], Flag(cancel_metrics), PartOf("metrics")),
     (&["metrics_token"], Required(metrics_token), AsGiven("metrics_token", |_| None)),
 
     // Defaults, and options that mount(8), systemd and fstab handle.
@@ -180,6 +182,9 @@ pub(in crate::system) const TABLE: &[(&[&str], Syntax, Record)] = &[
         "ignore_local_fs", "loccookie", "noloccookie", "rgrplvb", "norgrplvb"], IgnoredFlag, Changeable),
     (&["locktable", "hostdata", "num_glockd", "statfs_quantum", "statfs_percent"], Ignored, Changeable),
     (&["errors=panic"], Panic, Changeable),
+    // A node that withdraws writes nothing more, which is the purpose of this option.
+    (&["errors=remount-ro"], IgnoredFlag, Changeable),
+    (&["errors"], Required(|_, _| Err("expected withdraw or remount-ro")), Changeable),
     (&["meta"], Unsupported("the metadata filesystem cannot be mounted"), Changeable),
     (&["iface"], Unsupported("addr=IP selects the address instead"), Changeable),
 ];
@@ -204,8 +209,13 @@ fn word_for<T: PartialEq>(words: &[(&str, T)], value: &T) -> Option<String> {
     words.iter().find(|(_, meaning)| meaning == value).map(|(word, _)| (*word).to_owned())
 }
 
-fn quota_mode(value: &str) -> Parsed<QuotaMode> {
+pub(in crate::system) fn quota_mode(value: &str) -> Parsed<QuotaMode> {
     meaning(QUOTA_MODES, &value.to_ascii_lowercase(), "expected off, account, on or quiet")
+}
+
+/// The value of `quota=` that selects `mode`.
+pub(crate) fn quota_word(mode: QuotaMode) -> String {
+    word_for(QUOTA_MODES, &mode).unwrap_or_default()
 }
 
 fn data_order(value: &str) -> Parsed<DataOrder> {
@@ -229,15 +239,15 @@ fn node_name(value: &str) -> Parsed<String> {
     is_valid.then(|| value.to_owned()).ok_or("expected a name made of letters, digits, '.', '_' and '-'")
 }
 
-fn milliseconds(value: &str) -> Option<u32> {
+pub(in crate::system) fn milliseconds(value: &str) -> Option<u32> {
     u32::try_from(duration::parse_ms(value).ok()?).ok()
 }
 
-fn lease(value: &str) -> Parsed<Lease> {
+pub(in crate::system) fn lease(value: &str) -> Parsed<Lease> {
     milliseconds(value).and_then(Lease::from_ms).ok_or("expected 1 to 60 seconds, for example lease=2.5")
 }
 
-fn dead_after(value: &str) -> Parsed<DeadAfter> {
+pub(in crate::system) fn dead_after(value: &str) -> Parsed<DeadAfter> {
     milliseconds(value).and_then(DeadAfter::from_ms).ok_or("expected 1 to 300 seconds, for example dead_after=7")
 }
 
@@ -250,6 +260,11 @@ fn watchdog(options: &mut Options, value: &str) -> Parsed<()> {
 fn metrics(value: &str) -> Parsed<SocketAddr> {
     let address = value.parse().ok().filter(|address: &SocketAddr| address.port() != 0);
     address.ok_or("expected an IP address and a port, for example metrics=127.0.0.1:9745 or metrics=[::]:9745")
+}
+
+fn cancel_metrics(options: &mut Options) {
+    (options.metrics, options.metrics_token) = (None, None);
+    options.given.retain(|(setting, option)| !(setting.starts_with("metrics") && option.contains('=')));
 }
 
 fn metrics_token(options: &mut Options, value: &str) -> Parsed<()> {

@@ -33,7 +33,7 @@ use parking_lot::Mutex;
 use crate::format::log::Writer;
 use crate::format::receipt::COUNT_BITS;
 use crate::types::Timestamp;
-use crate::types::options::{MountOptions, NewOwner};
+use crate::types::options::NewOwner;
 
 /// The shipping state of a mount.
 pub(super) struct Shipping {
@@ -80,9 +80,10 @@ fn node_id(node: Writer) -> String {
     format!("{}.{}", node.slot, node.generation)
 }
 
-/// The mount options that affect the result of a change. A node serves only peers with the same ones.
-fn semantics_of(options: &MountOptions) -> u64 {
+/// The settings that affect the result of a change. A node serves only peers with the same ones.
+fn semantics_of(volume: &crate::volume::Volume) -> u64 {
+    let (options, quota) = (&volume.options, volume.quotas.mode());
     let inherits_owner = options.new_owner == NewOwner::SetuidDirectory;
-    let flags = [options.acl, options.quota.accounts(), options.quota.enforces(), inherits_owner];
+    let flags = [options.acl, quota.accounts(), quota.enforces(), inherits_owner];
     flags.into_iter().fold(0, |bits, flag| bits << 1 | u64::from(flag))
 }

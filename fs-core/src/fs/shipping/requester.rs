@@ -115,7 +115,7 @@ impl Fs {
                 },
                 None => match unless_interrupted(channel.holder(name)).await? {
                     Some(session) => {
-                        let offer = Request::Offer { ino, semantics: semantics_of(&self.volume.options) };
+                        let offer = Request::Offer { ino, semantics: semantics_of(&self.volume) };
                         let reply = self.ask(session, name, &offer).await?;
                         if let Reply::Accepted { jid } = reply {
                             glocks.routes.set_server(ino, Some(Server { session, jid }));

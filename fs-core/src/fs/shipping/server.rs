@@ -126,7 +126,7 @@ impl Fs {
 
     async fn consider_offer(&self, ino: InodeNo, semantics: u64) -> Result<Reply, FsError> {
         self.volume.check_writable()?;
-        if semantics != semantics_of(&self.volume.options) {
+        if semantics != semantics_of(&self.volume) {
             return Ok(refuse("the options acl, quota or suiddir differ"));
         }
         let is_holder = self.holds(ino, Mode::Exclusive).await?;

@@ -1,5 +1,5 @@
 //! Recognizes agents of the fence-agents project that do not power a machine off, although their metadata describes a
-//! power agent.
+//! power agent, and those that may report a running machine as off before they are told to power it off.
 
 use std::path::Path;
 
@@ -11,6 +11,20 @@ const INEFFECTIVE: [(&str, Option<&str>, &str); 4] = [
     ("fence_azure_arm", Some("network_fencing"), "only waits until the network is cut"),
     ("fence_crosslink", None, "only pings the machine"),
     ("fence_evacuate", None, "only evacuates a compute host"),
+];
+
+/// The agents that can be pointed at one host of a hypervisor, which reports a guest as off once it has migrated away.
+/// The state that fence_sbd reports is that of a message slot.
+const ASK_ONE_HOST: [&str; 9] = [
+    "fence_docker",
+    "fence_ldom",
+    "fence_lpar",
+    "fence_sbd",
+    "fence_vbox",
+    "fence_virsh",
+    "fence_virt",
+    "fence_xvm",
+    "fence_zvmip",
 ];
 
 /// The names by which an agent is recognized: the configured file name, the target of that link, and the name in its
@@ -31,6 +45,11 @@ impl AgentNames {
     /// Whether the agent only asks the machine to reset itself, and then trusts the machine's watchdog.
     pub(super) fn relies_on_watchdog(&self) -> bool {
         self.has("fence_sbd")
+    }
+
+    /// Whether the action `status` finds a guest that is migrating, so that its reply alone may cause an eviction.
+    pub(super) fn follows_migration(&self) -> bool {
+        !ASK_ONE_HOST.iter().any(|agent| self.has(agent))
     }
 
     /// Why a machine can still write after the agent, run with `options`, has reported it as off.

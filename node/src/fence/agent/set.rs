@@ -77,7 +77,12 @@ impl AgentSet {
         checked
             .and_then(|()| set.check_reserved_options())
             .map_err(|reason| unusable(format!("{program}: {reason}")))?;
-        Ok(CheckedAgents { set, has_metadata: metadata.is_some(), relies_on_watchdog: names.relies_on_watchdog() })
+        Ok(CheckedAgents {
+            set,
+            has_metadata: metadata.is_some(),
+            relies_on_watchdog: names.relies_on_watchdog(),
+            follows_migration: metadata.is_some() && names.follows_migration(),
+        })
     }
 
     fn options(&self) -> impl Iterator<Item = &(String, String)> {
@@ -167,6 +172,7 @@ pub struct CheckedAgents {
     set: AgentSet,
     has_metadata: bool,
     relies_on_watchdog: bool,
+    follows_migration: bool,
 }
 
 impl CheckedAgents {
@@ -180,6 +186,12 @@ impl CheckedAgents {
     #[must_use]
     pub(crate) const fn relies_on_watchdog(&self) -> bool {
         self.relies_on_watchdog
+    }
+
+    /// Whether the agent may be asked about a member. One without metadata may be a wrapper of any other.
+    #[must_use]
+    pub(crate) const fn follows_migration(&self) -> bool {
+        self.follows_migration
     }
 
     /// Whether the configuration says which machine runs the node with this name.

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use block::aio::Veto;
 use cluster::area::descriptor::HostProcess;
-use cluster::engine::io::{self as membership, FenceMethodKind};
+use cluster::engine::io::{self as membership, FenceMethodKind, PowerState};
 use cluster::epoch::Epoch;
 use cluster::id::{NodeId, Nonce};
 use futures_util::future::BoxFuture;
@@ -129,6 +129,10 @@ impl Fencer for HostFencer {
             }
             is_fenced
         })
+    }
+
+    fn power_state(self: Arc<Self>, member: Member, target: Target) -> BoxFuture<'static, PowerState> {
+        Box::pin(async move { FencingMember { member, fencer: self }.ask_power(target).await })
     }
 
     fn finish(self: Arc<Self>, member: Member) -> BoxFuture<'static, ()> {

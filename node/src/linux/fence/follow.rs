@@ -147,9 +147,13 @@ impl FencingMember {
             if new.agent.as_ref().zip(setup.agent.as_ref()).is_some_and(|(new, old)| Arc::ptr_eq(new, old)) {
                 new.agent_probe = setup.agent_probe.take();
             }
+            let has_new_agent = new.agent.as_ref().map(Arc::as_ptr) != setup.agent.as_ref().map(Arc::as_ptr);
             *setup = new;
+            has_new_agent
         };
-        tokio::task::spawn_blocking(load).await.ok();
+        if tokio::task::spawn_blocking(load).await.unwrap_or(false) {
+            self.input(membership::Input::AgentChanged);
+        }
         Ok(())
     }
 

@@ -185,7 +185,9 @@ impl<'a> Section<'a> {
 
     fn timeout(&self) -> Result<Option<Duration>, String> {
         let Some(item) = self.table.get("timeout") else { return Ok(None) };
-        let seconds = item.as_integer().filter(|seconds| (1..=TIMEOUT_S_MAX).contains(seconds));
+        let number = || format!("{} must be a whole number of seconds, without quotes", self.key("timeout"));
+        let seconds =
+            Some(item.as_integer().ok_or_else(number)?).filter(|seconds| (1..=TIMEOUT_S_MAX).contains(seconds));
         let seconds = seconds.ok_or_else(|| format!("{} must be 1 to {TIMEOUT_S_MAX} seconds", self.key("timeout")))?;
         Ok(Some(Duration::from_secs(seconds.unsigned_abs())))
     }
@@ -284,6 +286,7 @@ ipport = 623
     fn an_error_names_the_key_or_line() {
         for (old, new, message) in [
             ("timeout", "timout", "unknown key watchdog.timout"),
+            ("120", "\"60\"", "watchdog.timeout must be a whole number of seconds, without quotes"),
             ("120", "0", "watchdog.timeout must be 1 to 3600"),
             ("\"/dev/watchdog\"", "\"watchdog\"", "watchdog.device: expected a device"),
             ("\"hunter2\"", "hunter2", "line 7"),

@@ -220,7 +220,7 @@ impl HostFencer {
         let victim = format!("{name} ({node})");
         let started = Instant::now();
         let result = match method {
-            FenceMethodKind::Reservation => self.reserver.fence(target).await,
+            FenceMethodKind::Reservation => self.reserver.fence(target, member.drain_time()).await,
             FenceMethodKind::Agent => member.power_off(target).await,
             FenceMethodKind::SameHost => {
                 let fencer = Arc::clone(&self);

@@ -15,16 +15,18 @@ use std::collections::BTreeMap;
 use std::fs::{File, TryLockError};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use cluster::area::descriptor::{Fences, HostProcess};
+use cluster::engine::io::{FenceMethodKind, Input, PowerState};
 use cluster::engine::status::MembershipRole;
 use cluster::id::NodeId;
 use serde::{Deserialize, Serialize};
 
 use super::host_lock::RUN_DIRECTORY;
 use super::{AGENT, FencingMember, describe_error, unusable};
-use crate::fence::agent::CheckedAgents;
+use crate::fence::agent::{AgentFence, CheckedAgents};
 use crate::fence::{FenceError, Target};
 use crate::linux::clock::now;
 
@@ -34,6 +36,8 @@ const LOCK_POLL: Duration = Duration::from_millis(50);
 const AGENT_WAIT_MAX: Duration = Duration::from_secs(60);
 /// How long a machine stays off for other volumes. It exceeds the longest `dead_after`.
 const VOLUMES_WAIT_MAX: Duration = Duration::from_secs(330);
+/// A later reply about a silent member would not precede its eviction by the default `dead_after`.
+const QUESTION_TIMEOUT: Duration = Duration::from_secs(6);
 /// A fence device may refuse a second session.
 const POWER_ON_ATTEMPTS: u32 = 5;
 
@@ -161,19 +165,57 @@ impl FencingMember {
             .map(|it| it.node)
     }
 
-    /// Powers off the machine of `target`, and verifies that it is off. If it was on, a task powers it on again later.
-    pub(super) async fn power_off(&self, target: Target) -> Result<(), FenceError> {
+    /// The agent, unless the name of `target` may select another machine.
+    fn agent_for(&self, target: &Target) -> Result<Arc<CheckedAgents>, FenceError> {
         if target.descriptor.name == self.fencer.name {
             return Err(unusable(AGENT, "the node has the name of this node, so the agent would power off this host"));
         }
         let agent = self.fencer.agent().ok_or_else(|| unusable(AGENT, "none is configured"))?;
-        if let Some(other) = self.same_name_elsewhere(&target) {
+        if let Some(other) = self.same_name_elsewhere(target) {
             let reason = format!(
                 "node {other} on another machine has the same name, so the agent could power off the wrong one; change \
                  a host name, or mount with -o node=NAME"
             );
             return Err(unusable(AGENT, &reason));
         }
+        Ok(agent)
+    }
+
+    /// The state of the machine of a member. It takes no lock, so that a hanging question delays no fencing.
+    pub(super) async fn ask_power(&self, target: Target) -> PowerState {
+        let Some(agent) = self.agent_for(&target).ok().filter(|agent| agent.follows_migration()) else {
+            return PowerState::Unknown;
+        };
+        let (asked, name) = (Arc::clone(&agent), target.descriptor.name.clone());
+        let ask = move || {
+            let agent = asked.for_node(&name).ok()?;
+            AgentFence { timeout: agent.timeout.min(QUESTION_TIMEOUT), ..agent }.is_on(&name)
+        };
+        let is_on = tokio::task::spawn_blocking(ask).await.ok().flatten();
+        let is_current = self.fencer.agent().is_some_and(|current| Arc::ptr_eq(&current, &agent));
+        let name = &target.descriptor.name;
+        match is_on.filter(|_| is_current) {
+            Some(true) => {
+                tracing::info!(node = %name, "the fence agent reports a peer as on");
+                if self.fencer.misnamed.lock().remove(&target.node) {
+                    self.fencer.failed_attempts.note_success(FenceMethodKind::Agent, name);
+                }
+                PowerState::On
+            }
+            Some(false) => {
+                let Err(error) = self.await_silence(target.node).await else { return PowerState::Off };
+                let error = describe_error(&error);
+                tracing::warn!(node = %name, %error, "the fence agent cannot be used for a node");
+                self.fencer.failed_attempts.note_failure(FenceMethodKind::Agent, target.node, name, &error);
+                PowerState::Unknown
+            }
+            None => PowerState::Unknown,
+        }
+    }
+
+    /// Powers off the machine of `target`, and verifies that it is off. If it was on, a task powers it on again later.
+    pub(super) async fn power_off(&self, target: Target) -> Result<(), FenceError> {
+        let agent = self.agent_for(&target)?;
         // The victim may have fallen silent since, and the other machine is still off.
         if self.fencer.misnamed.lock().contains(&target.node) {
             let reason = "it has selected the wrong machine for this node before; power the node off, and evict it";
@@ -209,7 +251,10 @@ impl FencingMember {
         let began = Instant::now();
         let before = turn.map_or(Progress::Untouched, Progress::read);
         let (boot, name) = (target.descriptor.host.boot, &target.descriptor.name);
-        let is_on = agent.for_node(name).ok().and_then(|agent| agent.is_on(name));
+        let is_on = match self.inspect(|node| node.membership().is_reported_off(target.node)) {
+            true => Some(false),
+            false => agent.for_node(name).ok().and_then(|agent| agent.is_on(name)),
+        };
         let mut cycle = PowerCycle { boot, name: name.clone(), took: AGENT_WAIT_MAX };
         let mut awaits_power_on =
             before == Progress::AwaitsPowerOn || PowerCycle::all().iter().any(|it| it.boot == boot);
@@ -233,7 +278,11 @@ impl FencingMember {
             // The machine may be powered on between the two actions, so both results count.
             awaits_power_on |= was_on || is_on == Some(true);
             if awaits_power_on { Progress::AwaitsPowerOn } else { Progress::Done }.write(turn);
-            verified = agent.for_node(name).and_then(|agent| agent.verify_off(name));
+            // If the agent has found the machine off twice, a third call would prove nothing.
+            if was_on || is_on != Some(false) {
+                self.input(Input::Power { node: target.node, state: PowerState::On });
+                verified = agent.for_node(name).and_then(|agent| agent.verify_off(name));
+            }
         }
         if awaits_power_on {
             cycle.took = began.elapsed();

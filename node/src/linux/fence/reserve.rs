@@ -141,15 +141,12 @@ impl Reserver {
 
     /// Preempts the victim's key. Unless the disk has aborted the victim's writes, waits for them to drain and verifies
     /// the reservation again. `Ok` confirms that no write of the victim can reach the disk any more.
-    pub(in crate::linux) async fn fence(self: &Arc<Self>, target: Target) -> Result<(), FenceError> {
+    pub(in crate::linux) async fn fence(self: &Arc<Self>, target: Target, drain: Duration) -> Result<(), FenceError> {
         let victim = target.node.nonce.0;
         if self.with_registration(move |registration| registration.fence.preempt(victim)).await? == Preempted::Aborted {
             return Ok(());
         }
-        let preempted = tokio::time::Instant::now();
-        let lease =
-            SlotRegisters::read(&self.area).await.map_err(unreadable)?.lease().unwrap_or(self.area.header().lease);
-        tokio::time::sleep_until(preempted + Duration::from_micros(lease.times().drain().0)).await;
+        tokio::time::sleep(drain).await;
         self.with_registration(move |registration| registration.fence.confirm(victim)).await
     }
 

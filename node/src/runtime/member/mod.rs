@@ -271,7 +271,7 @@ impl Member {
 
     /// How long a write that has failed may still reach the disk.
     pub(crate) fn drain_time(&self) -> Duration {
-        Duration::from_millis(self.inspect(|node| node.membership().epoch().lease).times().drain().as_ms())
+        Duration::from_millis(self.inspect(|node| node.membership().drain()).as_ms())
     }
 
     /// Passes an event of the fencer to the client.
@@ -335,9 +335,11 @@ impl Member {
         self.new_lock(|LockId(number)| build(GlimpseId(number)))
     }
 
-    /// Passes an [`Input`] to the node. `Leave` and `Drained` are deferred until the client's services have stopped.
+    /// Passes an [`Input`] to the node. `Leave`, `Drained` and `Resign` are deferred until the client's services have
+    /// stopped.
     pub fn handle_input(&self, input: Input) {
-        if matches!(input, Input::Membership(membership::Input::Leave { .. } | membership::Input::Drained))
+        use membership::Input::{Drained, Leave, Resign};
+        if matches!(input, Input::Membership(Leave { .. } | Drained | Resign))
             && let Some(services) = self.0.client.services().filter(|services| !services.close()).cloned()
         {
             let member = self.clone();
@@ -349,9 +351,9 @@ impl Member {
         }
         self.update(|state| {
             // The client inputs these only when none of its writes is in flight.
-            state.is_leaving |= matches!(input, Input::Membership(membership::Input::Leave { .. }));
-            state.is_drained |= state.is_leaving
-                || matches!(input, Input::Membership(membership::Input::Drained | membership::Input::Resume));
+            state.is_leaving |= matches!(input, Input::Membership(Leave { .. }));
+            state.is_drained |=
+                state.is_leaving || matches!(input, Input::Membership(Drained | membership::Input::Resume));
             state.node.handle(input, self.now());
             self.process_stall_outputs(state);
         });
@@ -360,7 +362,7 @@ impl Member {
     /// Reports that a suspended client has no write in flight, so that a hardware watchdog can be disarmed. Unlike the
     /// input `Drained`, this does not end the membership.
     ///
-    /// Call it after the event `Frozen`, when every write has completed and [`drain`](cluster::times::Times::drain) has
+    /// Call it after the event `Frozen`, when every write has completed and [`drain`](Engine::drain) has
     /// passed since the last failed one. Without this call, the watchdog resets the machine unless the lease is renewed
     /// soon. `until` is from the last `LeaseUntil` that the client has handled; a newer one voids the call.
     pub(crate) fn report_drained(&self, until: Tick) {

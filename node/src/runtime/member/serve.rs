@@ -71,6 +71,10 @@ impl Member {
                 let is_confirmed = member.fencer().fence(member, method, Target { node: victim, descriptor }).await;
                 Some(membership::Input::Fenced { victim, method, is_confirmed })
             }),
+            membership::Output::AskPower { node, descriptor } => self.spawn_request(async move |member| {
+                let state = member.fencer().power_state(member, Target { node, descriptor }).await;
+                Some(membership::Input::Power { node, state })
+            }),
             membership::Output::AskGone { node, descriptor } => self.spawn_request(async move |member| {
                 // The process may be exiting just now, or may exit once its last write has reached the disk.
                 while !member.has_left() {

@@ -7,7 +7,6 @@ use cluster::area::descriptor::{HostProcess, NodeDescriptor};
 use cluster::area::register::RegisterRecord;
 use cluster::engine::io::Piece;
 use cluster::epoch::Epoch;
-use cluster::times::Lease;
 
 /// The Paxos registers of all slots.
 pub(super) struct SlotRegisters {
@@ -29,11 +28,6 @@ impl SlotRegisters {
 
     fn decided(&self) -> Option<&Epoch> {
         self.records.iter().map(|record| &record.decided).max_by_key(|epoch| epoch.number)
-    }
-
-    /// The lease of the last decided epoch.
-    pub(super) fn lease(&self) -> Option<Lease> {
-        self.decided().filter(|epoch| epoch.number != 0).map(|epoch| epoch.lease)
     }
 
     /// Whether the node with this key is in the last decided epoch, and in every later one that may have been chosen.

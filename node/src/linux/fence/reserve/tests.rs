@@ -20,6 +20,8 @@ use super::upkeep::EpochNodes;
 use super::*;
 use crate::fence::reservation::Reservations;
 
+const DRAIN: Duration = Duration::from_millis(800);
+
 #[derive(Default)]
 struct LogicalUnit {
     /// The key of each registered nexus.
@@ -280,8 +282,8 @@ async fn possibly_evicted_node_does_not_register_a_new_path() {
 async fn fencing_is_confirmed_after_the_drain_time_and_the_victim_stays_out() {
     let (cluster, one, two) = Cluster::of_two().await;
     let started = std::time::Instant::now();
-    one.reserver.fence(target(2)).await.unwrap();
-    assert!(started.elapsed() >= Duration::from_micros(Lease::MIN.times().drain().0));
+    one.reserver.fence(target(2), DRAIN).await.unwrap();
+    assert!(started.elapsed() >= DRAIN);
     assert!(two.write().await.is_err());
     two.reserver.check(&nodes(&[1, 2])).await;
     assert!(two.reserver.fault().unwrap().contains("key was removed"));
@@ -311,7 +313,7 @@ async fn member_with_missing_key_is_reported_and_not_counted_as_fenced() {
     assert!(!one.reserver.lists(Nonce(2)).await);
     one.reserver.check(&nodes(&[1, 2])).await;
     assert!(one.reserver.fault().unwrap().contains("does not list the key of node n2"));
-    assert!(matches!(one.reserver.fence(target(2)).await, Err(FenceError::NotConfirmed { .. })));
+    assert!(matches!(one.reserver.fence(target(2), DRAIN).await, Err(FenceError::NotConfirmed { .. })));
 }
 
 #[tokio::test]
@@ -367,7 +369,7 @@ async fn keys_after_remount(cluster: &Cluster, earlier: HostProcess, working_nex
 async fn a_mount_after_a_reboot_removes_the_earlier_key_from_failed_paths() {
     let (cluster, one, _two) = Cluster::of_two().await;
     assert_eq!(keys_after_remount(&cluster, HostProcess { boot: [9; 16], ..descriptor(2).host }, 6).await, [1, 4]);
-    one.reserver.fence(target(4)).await.unwrap();
+    one.reserver.fence(target(4), DRAIN).await.unwrap();
     assert!(cluster.machine(2, 5, None).write().await.is_err(), "the returning path escapes fencing");
 }
 

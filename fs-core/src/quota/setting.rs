@@ -1,0 +1,126 @@
+//! The volume's quota mode, in the reserved bytes of root's record in the quota file.
+//!
+//! Invariants
+//! * The setting changes only while all nodes have stopped their changes, and each node reads it before it resumes
+//!   them. All transactions therefore follow the same setting.
+//! * A transaction charges an inode to its owners only if a count has passed that inode's block, so a count misses no
+//!   change and doubles none.
+
+use std::collections::BTreeMap;
+
+use zerocopy::{FromBytes, Immutable, IntoBytes};
+
+use super::{QuotaId, QuotaKind, QuotaMode, QuotaRecord, SetQuota, file, leftover};
+use crate::error::FsError;
+use crate::format::U64;
+use crate::format::dinode::flags;
+use crate::format::directory_quota::extension;
+use crate::glock::service::{Mode, Name};
+use crate::stage::Stage;
+use crate::types::BlockAddr;
+use crate::volume::Volume;
+
+/// mkfs writes this record, so storing the setting needs no free block.
+const HOLDER: QuotaId = QuotaId::user(0);
+
+/// The stored quota mode.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct QuotaSetting {
+    pub mode: QuotaMode,
+    /// The usage covers the inodes before this block.
+    pub counted_until: BlockAddr,
+}
+
+impl QuotaSetting {
+    pub(crate) const ALL_COUNTED: BlockAddr = BlockAddr(u64::MAX);
+
+    /// Whether the usage covers all inodes. Until then it is too low.
+    #[must_use]
+    pub fn is_counted(self) -> bool {
+        self.counted_until == Self::ALL_COUNTED
+    }
+}
+
+#[derive(Debug, Clone, Copy, FromBytes, IntoBytes, Immutable)]
+#[repr(C)]
+struct RawSetting {
+    /// Zero if the volume has no setting.
+    mode: u8,
+    pad: [u8; 7],
+    counted_until: U64,
+}
+
+/// Reads the setting, and adopts it if it has changed. No change may be running on this node, unless the caller keeps
+/// the setting from changing. A corrupt quota file fails only the operations that need it.
+pub(crate) async fn load(volume: &Volume) -> Result<(), FsError> {
+    let Some(ino) = volume.quotas.file else { return Ok(()) };
+    let read = async {
+        let _lock = volume.quotas.lock_shared(&volume.glocks, true).await?;
+        file::read_raw(&volume.blocks(ino), &volume.dinode(ino).await?, HOLDER).await
+    };
+    let raw: RawSetting = match read.await {
+        Err(error) if error.is_unreadable() || matches!(error, FsError::Corrupt { .. }) => return Ok(()),
+        record => extension(&record?),
+    };
+    let counted_until = BlockAddr(raw.counted_until.get());
+    let stored = QuotaMode::from_number(raw.mode).map(|mode| QuotaSetting { mode, counted_until });
+    if let Some(setting) = stored.filter(|_| stored != volume.quotas.setting()) {
+        volume.quotas.adopt(setting);
+        leftover::open(volume).await?;
+    }
+    Ok(())
+}
+
+/// Stores `setting`, and adds `usage` in the same transaction. All nodes must have stopped their changes.
+pub(crate) async fn store(
+    volume: &Volume,
+    setting: QuotaSetting,
+    usage: &BTreeMap<QuotaId, i64>,
+) -> Result<(), FsError> {
+    volume.check_writable()?;
+    let ino = volume.quotas.file()?;
+    leftover::open(volume).await?;
+    let raw = RawSetting { mode: setting.mode as u8, pad: [0; 7], counted_until: setting.counted_until.0.into() };
+    let write = || async {
+        let _lock = volume.glocks.lock(Name::QUOTAS, Mode::Exclusive).await?;
+        let mut dinode = volume.dinode(ino).await?;
+        if dinode.flags & flags::SYSTEM == 0 {
+            return Err(FsError::Unsupported("quotas with a quota file that is not a system file"));
+        }
+        dinode.flags |= flags::JDATA;
+        let record = file::read(&volume.blocks(ino), &dinode, HOLDER).await?;
+        let mut stage = Stage::new(volume, ino);
+        stage.ignore_limits();
+        file::write(&mut stage, &mut dinode, HOLDER, &record, raw.as_bytes()).await?;
+        stage.write_dinode(&dinode).await?;
+        usage.iter().for_each(|(id, blocks)| stage.add_quota(*id, *blocks));
+        stage.commit().await.map(drop)
+    };
+    volume.restart_if_contended(write).await?;
+    volume.quotas.adopt(setting);
+    Ok(())
+}
+
+/// Sets the usage of all users and groups to zero. All nodes must have folded their changes and stopped.
+pub(crate) async fn clear_usage(volume: &Volume) -> Result<(), FsError> {
+    let cleared = SetQuota { used_blocks: Some(0), ..SetQuota::default() };
+    for kind in [QuotaKind::User, QuotaKind::Group] {
+        let mut from = Some(QuotaId { kind, id: 0 });
+        while let Some((id, record)) = next_record(volume, from).await? {
+            if record.value_blocks != 0 && !id.is_directory() {
+                volume.restart_if_contended(|| super::set(volume, id, &cleared)).await?;
+            }
+            from = id.id.checked_add(1).map(|id| QuotaId { kind, id });
+        }
+    }
+    Ok(())
+}
+
+async fn next_record(volume: &Volume, from: Option<QuotaId>) -> Result<Option<(QuotaId, QuotaRecord)>, FsError> {
+    let Some(from) = from else { return Ok(None) };
+    let _lock = volume.quotas.lock_shared(&volume.glocks, true).await?;
+    let ino = volume.quotas.file()?;
+    let (blocks, dinode) = (volume.blocks(ino), volume.dinode(ino).await?);
+    let Some(id) = file::next(&blocks, &dinode, from, volume.disk.block_count()).await? else { return Ok(None) };
+    Ok(Some((id, file::read(&blocks, &dinode, id).await?)))
+}

@@ -1,0 +1,79 @@
+//! Tests the quota mode that is stored on the volume, and the count of the usage while the volume is in use.
+
+use std::cell::Cell;
+use std::sync::Arc;
+
+use fs_core::format::block_size::BlockSize;
+use fs_core::fs::Fs;
+use fs_core::quota::{QuotaMode, QuotaSetting};
+use futures_util::future::join;
+
+use super::quota::{assert_counted, caller, change, mount};
+use crate::common::{ForkDisk, Maker, Rng, new_volume, run};
+
+/// A volume without quotas, whose files have more owners than one step of a count takes.
+async fn used_volume() -> (Arc<ForkDisk>, Arc<Fs>) {
+    let disk = Arc::new(new_volume(Maker::Lunfs, BlockSize::new(4096).unwrap()).await);
+    let fs = mount(&disk, QuotaMode::Off, false).await;
+    for id in 0..900 {
+        let name = format!("f{id}");
+        let attr = fs.mknod(fs.root(), name.as_bytes(), 0o100_644, (0, 0), caller(id * 7, id * 3)).await.unwrap();
+        fs.forget(attr.ino, 1);
+    }
+    (disk, fs)
+}
+
+fn is_midway(setting: Option<QuotaSetting>) -> bool {
+    setting.is_some_and(|setting| !setting.is_counted() && setting.counted_until.0 > 0)
+}
+
+#[test]
+fn a_count_is_exact_beside_changes_and_is_repeated_after_a_crash() {
+    run(async {
+        let (disk, fs) = used_volume().await;
+        let (mut rng, mut names) = (Rng::from_state(1), (0..900).map(|id| format!("f{id}").into_bytes()).collect());
+        let (is_done, mut crashed, mut changes) = (Cell::new(false), None, 0);
+        let count = async {
+            fs.set_quota_mode(QuotaMode::On, false).await.unwrap();
+            is_done.set(true);
+        };
+        let work = async {
+            while !is_done.get() {
+                change(&fs, &mut rng, &mut names, 4096, &mut 0).await;
+                changes += u32::from(is_midway(fs.quota_setting()));
+                if crashed.is_none() && is_midway(fs.quota_setting()) {
+                    fs.sync().await.unwrap();
+                    crashed = Some(Arc::new(disk.fork()));
+                }
+                tokio::task::yield_now().await;
+            }
+        };
+        join(count, work).await;
+        assert!(changes > 0);
+        fs.unmount().await.unwrap();
+        assert_counted(&disk, "after the count").await;
+
+        let crashed = crashed.unwrap();
+        let fs = mount(&crashed, QuotaMode::Off, false).await;
+        assert!(is_midway(fs.quota_setting()));
+        fs.set_quota_mode(QuotaMode::On, false).await.unwrap();
+        fs.unmount().await.unwrap();
+        assert_counted(&crashed, "after the crash").await;
+    });
+}
+
+#[test]
+fn a_mount_without_the_option_accounts_as_the_volume_says() {
+    run(async {
+        let (disk, fs) = used_volume().await;
+        fs.set_quota_mode(QuotaMode::Account, false).await.unwrap();
+        fs.unmount().await.unwrap();
+        let fs = mount(&disk, QuotaMode::Off, false).await;
+        let (mut rng, mut names) = (Rng::from_state(2), Vec::new());
+        for _ in 0..200 {
+            change(&fs, &mut rng, &mut names, 4096, &mut 0).await;
+        }
+        fs.unmount().await.unwrap();
+        assert_counted(&disk, "after a mount without the option").await;
+    });
+}
