@@ -250,8 +250,8 @@ impl<'v> Stage<'v> {
         Ok(())
     }
 
-    pub(crate) const fn holds_quota_glock(&self) -> bool {
-        self.quota_lock.is_some()
+    pub(crate) fn holds_quota_glock(&self) -> bool {
+        self.quota_lock.is_some() || self.volume.quotas.is_file(self.owner)
     }
 
     /// Makes the next allocations use the `count` blocks from `addr` on, without changing a bitmap. The caller marks

@@ -11,7 +11,7 @@ const SPEC: &str = "spec";
 
 /// Adds the default to the help of each required mount point in `command`.
 pub(super) fn describe(command: clap::Command) -> clap::Command {
-    if command.get_name().contains("mount") {
+    if command.get_name() == "mount" {
         return command;
     }
     let describe_spec = |argument: Arg| match argument.get_help().filter(|_| is_required_spec(&argument)) {

@@ -34,7 +34,8 @@ pub(crate) struct Get {
 
 /// Change settings of a mounted volume, for all its nodes
 ///
-/// The settings are stored on the volume, and take effect at once.
+/// The settings are stored on the volume, and are in force when the command returns. Turning quotas on counts the
+/// usage first.
 #[derive(Debug, Args)]
 pub(crate) struct Set {
     /// Mount point or device
@@ -79,6 +80,7 @@ impl Run for Set {
         Change::parse(&self.assignments).map_err(|error| anyhow!(error))?;
         let daemon = Daemon::of(&self.spec)?;
         let is_named = |name: &str| self.assignments.iter().any(|word| word.starts_with(&format!("{name}=")));
+        let before = daemon.settings()?;
         let settings = set(&daemon, self.assignments.clone()).with_context(|| self.spec.display().to_string())?;
         history::record(daemon.mounted_on());
         let conflicts = fstab_differences(&daemon).into_iter();
@@ -86,7 +88,8 @@ impl Run for Set {
             eprintln!("lunfs set: warning: fstab has {conflict}; remove that option on each node");
         }
         let mut out = Printer::new(self.format);
-        show(&mut out, &settings, is_named)?;
+        // One setting can change another, as the lease does the default drain time.
+        show(&mut out, &settings, |name| is_named(name) || before.value(name) != settings.value(name))?;
         out.finish()
     }
 }

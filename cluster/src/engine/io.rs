@@ -242,8 +242,8 @@ pub enum Input {
         /// Whether it succeeded, so that the victim certainly submits no more writes.
         is_confirmed: bool,
     },
-    /// The reply to [`Output::AskPower`]. The driver also reports `On`, before [`Input::Fenced`], if the agent has found
-    /// the machine on when it powered it off.
+    /// The reply to [`Output::AskPower`]. The driver also reports `On`, before [`Input::Fenced`], if the agent has
+    /// found the machine on when it powered it off.
     Power {
         /// The incarnation that the machine ran.
         node: NodeId,
@@ -392,8 +392,8 @@ pub enum Output {
         /// The victim's node descriptor.
         descriptor: NodeDescriptor,
     },
-    /// Ask the fence agent for the state of a peer's machine, then report [`Input::Power`]. Do not change that state: no
-    /// eviction has been decided.
+    /// Ask the fence agent for the state of a peer's machine, then report [`Input::Power`]. Do not change that state:
+    /// no eviction has been decided.
     AskPower {
         /// The peer.
         node: NodeId,

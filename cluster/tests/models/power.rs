@@ -1,6 +1,6 @@
 //! A model of the takeover that follows an agent's reply "off". The node may be paused anywhere between checking its
-//! lease and its write reaching the medium. Its machine may lose power at any time, and boot again at once. The new boot
-//! is another incarnation, which writes nothing until the takeover is complete, so the model omits its writes.
+//! lease and its write reaching the medium. Its machine may lose power at any time, and boot again at once. The new
+//! boot is another incarnation, which writes nothing until the takeover is complete, so the model omits its writes.
 
 use stateright::{Model, Property};
 

@@ -31,8 +31,8 @@ pub fn await_question(script: &mut Script) {
     take_questions(script);
 }
 
-/// Runs for `ms`. The agent of node 0 replies `state` to each question, and confirms each fencing. Returns the number of
-/// questions.
+/// Runs for `ms`. The agent of node 0 replies `state` to each question, and confirms each fencing. Returns the number
+/// of questions.
 pub fn run_with_agent(script: &mut Script, ms: u64, state: PowerState) -> usize {
     let mut count = 0;
     for _ in 0..ms / 10 {

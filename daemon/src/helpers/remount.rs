@@ -38,10 +38,11 @@ pub fn remount(request: &MountRequest, replace_monitor: ReplaceMonitor) -> Resul
     let daemon = Daemon::of(&mount.point).map_err(refused)?;
     let volume = daemon.volume().map_err(refused)?;
     // The kernel would write back its dirty data, and block until the thaw.
-    if volume.frozen {
+    let settings = daemon.settings();
+    if volume.frozen && !settings.as_ref().is_ok_and(|settings| settings.is_counting) {
         return Err(HelperError::Frozen { path: mount.point, by: volume.frozen_by });
     }
-    let has_settings = daemon.settings().is_ok();
+    let has_settings = settings.is_ok();
     let can_restart = has_settings && ["single", "foreground"].iter().all(|name| !volume.settings.contains_key(*name));
     let is_fixed = |name: &str| !(has_settings && OF_VOLUME.contains(&name) || can_restart && OF_NODE.contains(&name));
     // The request may repeat a setting that is fixed at mount time, as mount(8) does with the options from fstab.

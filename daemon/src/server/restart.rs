@@ -102,7 +102,9 @@ impl DaemonRestart {
     }
 
     fn check_healthy(&self) -> Result<(), String> {
-        if self.fs.is_frozen() {
+        if self.fs.is_frozen() && self.fs.is_counting_quotas() {
+            Err("quotas are being counted; try again when 'lunfs status' no longer says so".into())
+        } else if self.fs.is_frozen() {
             Err("the volume is frozen; run 'lunfs thaw' first".into())
         } else if self.fs.withdrawn().is_some() || !self.tracker.ledger().is_complete() {
             Err("the mount has failed; see 'lunfs status'".into())

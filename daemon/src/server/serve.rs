@@ -32,11 +32,13 @@ use super::restart::DaemonRestart;
 use super::safeguards::{Safeguard, Safeguards};
 use super::scrub::ScrubRunner;
 use super::services::MountServices;
+use super::settings::VolumeSettings;
 use super::usage::UsageMeter;
 use super::volume::MountedVolume;
 use crate::guardian::claim::ClaimStore;
 use crate::guardian::link::Message;
 use crate::system::remounted::RemountedOptions;
+use crate::system::volume_settings::Change;
 use crate::system::{settings, utab};
 
 pub(super) struct ActiveMount {
@@ -105,6 +107,10 @@ impl ActiveMount {
         let _entered = runtime.enter();
         runtime.spawn(super::budget::enforce(Arc::clone(&volume.fs), attached.session.notifier(), fs));
         let background = runtime.spawn(Arc::clone(&volume.fs).background());
+        // A count frees orphans, so it too begins only when the open files are protected.
+        let volume_settings = VolumeSettings { fs: Arc::clone(&volume.fs), cluster: volume.cluster() };
+        let (quota, is_first) = (Change::of_options(&plan.options).quota, matches!(plan.role, DaemonRole::First));
+        let quota_warning = runtime.block_on(volume_settings.start(quota, is_first));
         let services = Arc::<MountServices>::default();
         let mount_watch = Arc::<MountWatch>::default();
         let restart = guardian.as_ref().filter(|_| !plan.options.foreground).and_then(|guardian| {
@@ -142,7 +148,7 @@ impl ActiveMount {
                 super::peer_losses::follow(cluster, tracker, recorded);
             }
         }
-        if matches!(plan.role, DaemonRole::First) {
+        if is_first {
             RemountedOptions::of(volume.fs.uuid(), &plan.paths.target).remove();
         }
         let record = Record {
@@ -183,7 +189,7 @@ impl ActiveMount {
                 stopped_units,
                 lock_lister,
                 deleted_files,
-                mount_warnings: volume.warnings.clone(),
+                mount_warnings: volume.warnings.iter().cloned().chain(quota_warning).collect(),
                 usage,
                 runner_file: events.map(|events| events.runner_file.clone()),
                 guardian: guardian.as_ref().map(Arc::downgrade).unwrap_or_default(),

@@ -66,7 +66,7 @@ impl VolumeSettings {
             |is_shared| move |(name, value): (&str, String)| Setting { name: name.to_owned(), value, is_shared };
         Settings {
             values: shared.map(setting(true)).chain(own.map(setting(false))).collect(),
-            is_counting: self.fs.quota_setting().is_some_and(|setting| !setting.is_counted()),
+            is_counting: self.fs.is_counting_quotas(),
             warnings,
         }
     }

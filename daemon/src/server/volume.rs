@@ -21,7 +21,7 @@ use tokio::sync::watch;
 
 use super::corruption::CorruptionFlag;
 use super::plan::{DaemonRole, MountPaths, MountPlan};
-use super::settings::{VolumeSettings, apply_time_options};
+use super::settings::apply_time_options;
 use crate::error::DaemonError;
 use crate::guardian::link::CacheNote;
 use crate::system::volume_settings::Change;
@@ -92,8 +92,8 @@ impl MountedVolume {
         let device = cluster_node.as_ref().map_or(device, ClusterNode::device);
         let cluster = cluster_node.as_ref().map(ClusterNode::cluster_handle);
         // The operator may have changed the settings since the first daemon has applied its options.
-        let change = Change::of_options(&plan.options);
-        let of_times = cluster.as_ref().filter(|_| !is_successor).and_then(|it| apply_time_options(it, change.times));
+        let times = Change::of_options(&plan.options).times;
+        let of_times = cluster.as_ref().filter(|_| !is_successor).and_then(|it| apply_time_options(it, times));
         let corruption = Arc::new(CorruptionFlag::new(Arc::clone(&device), fs_options.replay, cluster.clone()));
         let flag = Arc::clone(&corruption);
         let disk = SysfsEntry::of(path);
@@ -119,8 +119,7 @@ impl MountedVolume {
             mounted.map_err(|source| not_mounted(path, source))?.ok_or(DaemonError::Node(MountError::Interrupted))?;
         corruption.warn_if_set().await;
         tokio::spawn(Arc::clone(&corruption).watch(Arc::clone(&fs)));
-        let of_quota = VolumeSettings { fs: Arc::clone(&fs), cluster }.start(change.quota, !is_successor).await;
-        let warnings = of_times.into_iter().chain(of_quota).collect();
+        let warnings = of_times.into_iter().collect();
         Ok(Self { fs, device, frontend, cache_note, mode, cluster_node, single_node, lost, corruption, warnings })
     }
 

@@ -61,7 +61,7 @@ pub fn differences(options: &Options, current: &Settings, in_force: &control::se
     of_mount.chain(of_volume).collect()
 }
 
-/// The first option in `requested` that would change a setting for which `is_examined`: the requested option, and the current one if there is
+/// The first option in `requested` that would change a setting that `is_examined`, and the current option if there is
 /// any. Both are for a message, so they lack the options of a fence agent.
 #[must_use]
 pub(crate) fn first_change(

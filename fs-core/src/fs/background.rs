@@ -102,7 +102,7 @@ impl Fs {
                 Either::Left(_) => return,
                 Either::Right((Either::Left(_), _)) => {
                     sleep = self.volume.env.sleep(interval);
-                    if self.quota_setting().is_some_and(|setting| !setting.is_counted()) {
+                    if self.is_counting_quotas() {
                         self.volume.quotas.count_due.notify_one();
                     }
                     self.volume.refs.requeue_used_elsewhere();

@@ -23,6 +23,12 @@ impl Fs {
         self.volume.quotas.setting()
     }
 
+    /// Whether a count of the usage is incomplete. Each of its steps freezes the volume briefly.
+    #[must_use]
+    pub fn is_counting_quotas(&self) -> bool {
+        self.quota_setting().is_some_and(|setting| !setting.is_counted())
+    }
+
     /// Sets the quota mode of all nodes, durably. Counts the usage if the volume has not accounted it so far, or if
     /// `recounts`. An unmount interrupts that, and any node then starts it again.
     ///

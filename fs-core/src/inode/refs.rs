@@ -318,7 +318,8 @@ impl Refs {
         inner.has_abandoned || !inner.in_use_by_peers.is_empty() || inner.held.values().any(|held| held.unlinked)
     }
 
-    /// The inodes with a reference that are, or may be, unlinked. A peer requests an iopen glock only to free the inode.
+    /// The inodes with a reference that are, or may be, unlinked. A peer requests an iopen glock only to free the
+    /// inode.
     pub(crate) fn held_unlinked(&self) -> Vec<InodeNo> {
         let inner = self.inner.lock();
         let unlinked = inner.held.iter().filter(|(ino, held)| held.unlinked || inner.iopen_requested.contains(ino));

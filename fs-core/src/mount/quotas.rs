@@ -25,7 +25,8 @@ pub(super) async fn prepare(
         return Ok(());
     }
     let recounts = has_directories && decide_recount(volume, follows_kernel).await?;
-    leftover::recover(volume, &change_files(volume, files, is_first || recounts).await?).await?;
+    let files = change_files(volume, files, is_first || recounts).await?;
+    leftover::recover(volume, &files, |id| volume.quotas.keeps(id)).await?;
     if recounts && !volume.options.read_only {
         maintenance::begin_recount(volume).await?;
     }

@@ -8,13 +8,13 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 
-use crate::error::FsError;
+use crate::error::{FsError, one_line};
 use crate::format::meta::BlockKind;
-use crate::glock::interrupt::{unless_interrupted, with_lock_timeout};
+use crate::glock::interrupt::{InterruptibleSteps, unless_interrupted, with_lock_timeout};
 use crate::glock::service::{Kind, Mode, Name};
-use crate::mount::{counts, freeze};
+use crate::mount::{clean, counts, freeze, jindex};
 use crate::quota::charge::InodeCharge;
-use crate::quota::{self, QuotaId, QuotaMode, QuotaSetting, setting};
+use crate::quota::{self, QuotaId, QuotaMode, QuotaSetting, leftover, setting};
 use crate::types::BlockAddr;
 use crate::volume::{Volume, groups};
 
@@ -65,25 +65,47 @@ async fn store(volume: &Volume, new: QuotaSetting) -> Result<(), FsError> {
 async fn count(volume: &Volume, mode: QuotaMode) -> Result<(), FsError> {
     tracing::info!("counting the usage of users and groups");
     let mut setting = QuotaSetting { mode, counted_until: BlockAddr(0) };
+    let steps = InterruptibleSteps::begin();
     store(volume, setting).await?;
-    if volume.glocks.is_shared() {
-        // Nodes that are gone may have left changes, which must be cleared with the rest.
-        let _permit = volume.gate.pass().await?;
-        let _settling = unless_interrupted(volume.settling.lock()).await?;
-        counts::clean_up_after_peers(volume).await?;
+    steps.done();
+    // The timeout lets a peer's freeze proceed, which needs `settling` on this node.
+    while with_lock_timeout(&volume.env, clean::LOCK_TIMEOUT, merge_leftovers(volume)).await?.is_none() {
+        unless_interrupted(volume.env.sleep(STEP_TIME)).await?;
     }
-    let mut pause = Duration::ZERO;
     while !setting.is_counted() {
-        if !pause.is_zero() {
+        steps.done();
+        drop(volume.gate.pass().await?);
+        let began = volume.env.monotonic();
+        match freeze::while_stopped(volume, || step(volume, setting)).await {
+            Ok(next) => setting = next,
+            // The next round waits for the thaw.
+            Err(FsError::Frozen) => {}
+            Err(error) => return Err(error),
+        }
+        steps.done();
+        let pause = volume.env.monotonic().saturating_sub(began);
+        if !setting.is_counted() && !pause.is_zero() {
             unless_interrupted(volume.env.sleep(pause)).await?;
         }
-        let began = volume.env.monotonic();
-        setting = freeze::while_stopped(volume, || step(volume, setting)).await?;
-        pause = volume.env.monotonic().saturating_sub(began);
     }
     let _permit = volume.gate.pass().await?;
     quota::sync(volume).await?;
     tracing::info!("the usage of users and groups is counted");
+    Ok(())
+}
+
+/// Takes over the pending changes of the nodes that are gone, so that the first step clears them with the rest.
+async fn merge_leftovers(volume: &Volume) -> Result<(), FsError> {
+    let _permit = volume.gate.pass().await?;
+    let _settling = unless_interrupted(volume.settling.lock()).await?;
+    if volume.glocks.is_shared() {
+        return counts::clean_up_after_peers(volume).await;
+    }
+    for (jid, file) in jindex::node_files(volume, "quota_change").await? {
+        if jid != volume.journal.jid() {
+            leftover::merge(volume, file, &mut false).await?;
+        }
+    }
     Ok(())
 }
 
@@ -110,7 +132,14 @@ async fn scan(volume: &Volume, from: BlockAddr, usage: &mut Usage) -> Result<Blo
         }
         let group = Name::rgrp(location.addr.0);
         let was_held = !volume.glocks.is_shared() || volume.glocks.has(group, Mode::Exclusive);
-        let mut inodes = volume.rgrps.dinodes(number).await?;
+        let mut inodes = match volume.rgrps.dinodes(number).await {
+            // Each node in turn would repeat the count, and fail here.
+            Err(error) if error.is_unreadable() || matches!(error, FsError::Corrupt { .. }) => {
+                tracing::warn!(error = %one_line(&error), "the quota usage omits a resource group; run fsck.lunfs");
+                Vec::new()
+            }
+            inodes => inodes?,
+        };
         if !was_held {
             // Otherwise this node would end up holding all resource groups.
             volume.glocks.demote_queue().add(group, Mode::Unlocked);

@@ -52,7 +52,7 @@ pub(crate) async fn serve_demote_request(
             Err(error) => return Err(error),
         }
         volume.frozen_elsewhere.send_replace(true);
-        tracing::info!("volume frozen by another node; changes block until 'lunfs thaw' is run there");
+        tracing::info!("volume frozen by another node, for 'lunfs freeze' or for a step of a quota count");
     } else {
         match journals::add(volume, When::NoneIsFree).await {
             Ok(()) => {}
@@ -77,7 +77,7 @@ pub(crate) async fn reacquire(volume: &Volume) {
         // The guard keeps the next freeze from beginning before this one has ended.
         if reacquired.is_ok()
             && *volume.frozen_elsewhere.borrow()
-            && let Err(error) = Box::pin(quota::setting::load(volume)).await
+            && let Err(error) = Box::pin(quota::setting::reload(volume)).await
         {
             volume.disk.health.withdraw(&error);
         }

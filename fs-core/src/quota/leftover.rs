@@ -86,12 +86,16 @@ pub(super) async fn open(volume: &Volume) -> Result<(), FsError> {
     Ok(())
 }
 
-/// Collects the changes in `files`, of which the first is this node's, and folds them unless the volume is read-only or
-/// frozen. No peer may be using any of the files.
+/// Collects the changes in `files` that are `wanted`, and folds them unless the volume is read-only or frozen. The
+/// first file is this node's, and no peer may be using any.
 ///
 /// # Errors
 /// `Corrupt`; device errors.
-pub(crate) async fn recover(volume: &Volume, files: &[InodeNo]) -> Result<(), FsError> {
+pub(crate) async fn recover(
+    volume: &Volume,
+    files: &[InodeNo],
+    wanted: impl Fn(QuotaId) -> bool,
+) -> Result<(), FsError> {
     open(volume).await?;
     for (number, ino) in files.iter().enumerate() {
         let dinode = volume.dinode(*ino).await?;
@@ -101,8 +105,7 @@ pub(crate) async fn recover(volume: &Volume, files: &[InodeNo]) -> Result<(), Fs
             for (at, addr) in (at..).zip(chunk) {
                 volume.rgrps.check_data(*addr, 1)?;
                 let image = volume.cache.meta(*addr, BlockKind::QUOTA_CHANGE).await?;
-                let found: Vec<Leftover> =
-                    records(&image).filter(|leftover| volume.quotas.keeps(leftover.id)).collect();
+                let found: Vec<Leftover> = records(&image).filter(|leftover| wanted(leftover.id)).collect();
                 let to_move = load_changes(volume, number == 0, at, found).await?;
                 if !to_move.is_empty()
                     && !volume.is_frozen()

@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use zerocopy::{FromBytes, Immutable, IntoBytes};
 
 use super::{QuotaId, QuotaKind, QuotaMode, QuotaRecord, SetQuota, file, leftover};
-use crate::error::FsError;
+use crate::error::{FsError, one_line};
 use crate::format::U64;
 use crate::format::dinode::flags;
 use crate::format::directory_quota::extension;
@@ -50,23 +50,47 @@ struct RawSetting {
     counted_until: U64,
 }
 
-/// Reads the setting, and adopts it if it has changed. No change may be running on this node, unless the caller keeps
-/// the setting from changing. A corrupt quota file fails only the operations that need it.
-pub(crate) async fn load(volume: &Volume) -> Result<(), FsError> {
-    let Some(ino) = volume.quotas.file else { return Ok(()) };
+/// The stored setting. A corrupt quota file fails only the operations that need it, unless a count is in progress,
+/// whose result this node would falsify.
+async fn read(volume: &Volume) -> Result<Option<QuotaSetting>, FsError> {
+    let Some(ino) = volume.quotas.file else { return Ok(None) };
     let read = async {
         let _lock = volume.quotas.lock_shared(&volume.glocks, true).await?;
         file::read_raw(&volume.blocks(ino), &volume.dinode(ino).await?, HOLDER).await
     };
+    let may_fail = volume.quotas.setting().is_none_or(QuotaSetting::is_counted);
     let raw: RawSetting = match read.await {
-        Err(error) if error.is_unreadable() || matches!(error, FsError::Corrupt { .. }) => return Ok(()),
+        Err(error) if may_fail && (error.is_unreadable() || matches!(error, FsError::Corrupt { .. })) => {
+            tracing::warn!(error = %one_line(&error), "cannot read the quota mode of the volume");
+            return Ok(None);
+        }
         record => extension(&record?),
     };
     let counted_until = BlockAddr(raw.counted_until.get());
-    let stored = QuotaMode::from_number(raw.mode).map(|mode| QuotaSetting { mode, counted_until });
-    if let Some(setting) = stored.filter(|_| stored != volume.quotas.setting()) {
-        volume.quotas.adopt(setting);
-        leftover::open(volume).await?;
+    Ok(QuotaMode::from_number(raw.mode).map(|mode| QuotaSetting { mode, counted_until }))
+}
+
+/// Adopts the stored setting at a mount, which then recovers the pending changes.
+pub(crate) async fn load(volume: &Volume) -> Result<(), FsError> {
+    read(volume).await?.into_iter().for_each(|setting| volume.quotas.adopt(setting));
+    Ok(())
+}
+
+/// Adopts the stored setting before this node resumes its changes.
+pub(crate) async fn reload(volume: &Volume) -> Result<(), FsError> {
+    match read(volume).await?.filter(|stored| Some(*stored) != volume.quotas.setting()) {
+        Some(setting) => adopt(volume, setting).await,
+        None => Ok(()),
+    }
+}
+
+/// A mount without quotas has skipped the changes that a crash has left in its change file. A later mount would add
+/// them to the counted usage.
+async fn adopt(volume: &Volume, setting: QuotaSetting) -> Result<(), FsError> {
+    let has_skipped = !volume.quotas.keeps_owners();
+    volume.quotas.adopt(setting);
+    if has_skipped && !volume.options.read_only {
+        leftover::recover(volume, &[volume.quotas.change_file], |id| !id.is_directory()).await?;
     }
     Ok(())
 }
@@ -97,8 +121,7 @@ pub(crate) async fn store(
         stage.commit().await.map(drop)
     };
     volume.restart_if_contended(write).await?;
-    volume.quotas.adopt(setting);
-    Ok(())
+    adopt(volume, setting).await
 }
 
 /// Sets the usage of all users and groups to zero. All nodes must have folded their changes and stopped.

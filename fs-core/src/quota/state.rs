@@ -88,14 +88,14 @@ impl Quotas {
         self.mode().accounts() && addr.0 < self.counted_until.load(Ordering::Relaxed)
     }
 
-    /// Whether this mount takes over the pending changes of users and groups. On a volume whose quotas are switched off,
-    /// they would otherwise be added to a later count.
+    /// Whether this mount takes over the pending changes of users and groups. If quotas were switched off, they
+    /// would otherwise be added to a later count.
     pub(crate) fn keeps_owners(&self) -> bool {
         self.mode().accounts() || self.setting().is_some()
     }
 
     /// Whether this mount keeps the account of `id`.
-    pub(super) fn keeps(&self, id: QuotaId) -> bool {
+    pub(crate) fn keeps(&self, id: QuotaId) -> bool {
         self.keeps_owners() || id.is_directory()
     }
 

@@ -77,3 +77,19 @@ fn a_mount_without_the_option_accounts_as_the_volume_says() {
         assert_counted(&disk, "after a mount without the option").await;
     });
 }
+
+#[test]
+fn changes_that_a_crash_has_left_pending_are_not_added_to_a_count() {
+    run(async {
+        let disk = Arc::new(new_volume(Maker::Lunfs, BlockSize::MAX).await);
+        let fs = mount(&disk, QuotaMode::On, false).await;
+        fs.mkdir(fs.root(), b"home", 0o755, caller(7, 7)).await.unwrap();
+        fs.sync().await.unwrap();
+        let crashed = Arc::new(disk.fork());
+        let fs = mount(&crashed, QuotaMode::Off, false).await;
+        fs.set_quota_mode(QuotaMode::On, false).await.unwrap();
+        fs.unmount().await.unwrap();
+        mount(&crashed, QuotaMode::Off, false).await.unmount().await.unwrap();
+        assert_counted(&crashed, "after the next mount").await;
+    });
+}

@@ -38,8 +38,8 @@ impl SpaceService for Handlers {
         })
     }
 
-    /// BMAP. The kernel gets a hole where it must not write to the device, because ENOSYS would also end the requests of
-    /// filefrag(8).
+    /// BMAP. The kernel gets a hole where it must not write to the device, because ENOSYS would also end the requests
+    /// of filefrag(8).
     async fn bmap(&self, requester: &Requester, node: FuseNodeId, offset_bytes: u64) -> Result<Option<u64>, Errno> {
         let ino = self.inode(node)?;
         if fuse::caller::is_in_fibmap(requester.thread) {

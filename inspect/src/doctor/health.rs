@@ -20,7 +20,9 @@ pub(super) fn check(nodes: &[Node], daemon: Option<&Daemon>) -> Vec<Finding> {
     };
     let place = shell::word(daemon.mounted_on());
     let problems = match ask(daemon) {
-        Ok(replies) => {
+        Ok(mut replies) => {
+            // The output of doctor is part of a bug report.
+            replies.services.redact();
             node_problems(&replies, &place).into_iter().chain(placement_problems(&replies, &place)).collect()
         }
         Err(cause) => vec![failure(&place, &cause)],

@@ -5,8 +5,8 @@
 //!
 //! A method that succeeds gives a fencing confirmation: the victim can submit no further write. With a reservation, its
 //! earlier writes have been aborted or waited for. With other methods they may reach the disk within
-//! [`drain`](cluster::engine::Engine::drain), for which the engine waits. A method that fails may have fenced the victim
-//! nevertheless.
+//! [`drain`](cluster::engine::Engine::drain), for which the engine waits. A method that fails may have fenced the
+//! victim nevertheless.
 
 pub mod agent;
 pub(crate) mod machine;

@@ -162,7 +162,7 @@ impl Node for ServiceNode {
             let fs = &self.fs;
             let root = fs.root();
             let store = async {
-                if fs.is_frozen() {
+                if fs.is_frozen() && !fs.is_counting_quotas() {
                     return Err(FsError::Frozen);
                 }
                 fs.setxattr(root, ATTRIBUTE, &catalog, &SetXattr::default(), Caller::default()).await?;

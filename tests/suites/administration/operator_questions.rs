@@ -141,8 +141,8 @@ fn the_only_mount_point_may_be_omitted() {
         lunfs thaw
         lunfs quota set --user 1000 --limit 1M
         fails typo lunfs freeze typo
-        fails typo lunfs service stop ./typo job
-        lunfs service stop job
+        fails typo lunfs service disable ./typo job
+        lunfs service disable job
         node b
         fails "$here/b" lunfs freeze
         lunfs umount a
@@ -179,7 +179,7 @@ fn filefrag_finds_the_extents_of_a_file_on_a_block_device() {
         lunfs mount "$device" a -o addr=127.0.0.1
         head -c 1M /dev/urandom > a/file
         says "[1-9] extents? found" filefrag a/file
-        block=$(filefrag -v -b4096 a/file | awk '$1 == "0:" {print $4 + 0}')
+        block=$(filefrag -e -b4096 a/file | awk '$1 == "0:" {print $4 + 0}')
         sync a/file
         cmp -n 4096 a/file <(dd if="$device" bs=4096 skip="$block" count=1 iflag=direct status=none)
         lunfs umount a
@@ -227,7 +227,7 @@ fn top_lists_a_scrub() {
         node b
         head -c 64M /dev/zero > b/big
         lunfs scrub b --data --rate 1M &
-        soon says '^b +[(]scrub[)] .* [0-9.]+ [KM]iB ' lunfs top a
+        soon says '^b +- +[(]scrub[)] .* [0-9.]+ [KM]iB ' lunfs top a
         lunfs scrub b --cancel
         wait $! || true
         lunfs umount a

@@ -446,6 +446,8 @@ fn a_test_reveals_an_agent_that_misses_although_the_victim_does_not_return() {
         until("the victim reports its eviction", WAIT_MAX, || machines.status(1).contains("FAILED"));
         machines.lunfs(1, &["umount", &machines.dir()]);
         until("the victim has exited", WAIT_MAX, || victim.status().is_some());
+        // An agent that reports the next node as off would be found out without a test.
+        std::fs::remove_file(machines.scratch.path("vm1.off")).ok();
     }
     machines.unmount(0);
 }

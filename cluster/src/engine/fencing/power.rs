@@ -6,8 +6,8 @@
 //!   machine, such as a guest that was replaced.
 //! * The node has sent no datagram and written no heartbeat since the question.
 //!
-//! The reply confirms no fencing. The victim is fenced as any other one, which keeps its machine off. But its services
-//! count as stopped, and the drain time of an agent counts from the reply.
+//! The reply confirms no fencing. The victim is fenced as any other one, by a reservation if possible, because an agent
+//! also reports a saved guest as off. But its services count as stopped, and an agent's drain counts from the reply.
 
 use std::collections::BTreeMap;
 

@@ -79,7 +79,9 @@ impl Engine {
                 && fences.is_some_and(|fences| fences.has(Fences::RESERVATION))
         };
         let peers = self.epoch.members.iter().copied().filter(|peer| peer.nonce != self.nonce);
+        // The previous release does not know resignations.
         peers
+            .filter(|peer| self.view.version(peer.nonce).is_some_and(|version| !version.is_previous_release()))
             .filter(|peer| self.has_had_disk(*peer, self.dead_after().span(), now))
             .filter(|peer| self.stop_reports.has_stopped || can_preempt(*peer))
             .collect()

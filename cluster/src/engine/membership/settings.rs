@@ -42,15 +42,10 @@ impl Engine {
         self.stored_dead_after().unwrap_or(unset).max(lease.into())
     }
 
-    /// The drain time that the operator has set, if any.
-    #[must_use]
-    pub fn stored_drain(&self) -> Option<Drain> {
-        self.settings.drain?.value
-    }
-
     /// How long a write may still reach the disk after it has failed, or after its machine was reset.
     #[must_use]
     pub fn drain(&self) -> Span {
-        self.stored_drain().map_or(self.times().default_drain(), |drain| Span::ms(drain.as_ms().into()))
+        let stored = self.settings.drain.and_then(|setting| setting.value);
+        stored.map_or(self.times().default_drain(), |drain| Span::ms(drain.as_ms().into()))
     }
 }

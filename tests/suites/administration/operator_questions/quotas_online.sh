@@ -5,18 +5,19 @@ set -eu
 
 as_user() { setpriv --reuid 1000 --regid 1000 --clear-groups "$@"; }
 chmod 755 .
+writers=()
 for name in a b c; do
     node "$name"
     install -d -o 1000 "$name/$name"
     as_user dd if=/dev/zero of="$name/$name/old" bs=1M count=4 status=none
-    # shellcheck disable=SC2016 # The inner shell expands it.
-    as_user sh -ec 'cd "$0"; while [ ! -e ../stop ]; do mkdir d; seq 5000 > d/f; mv d/f g; rmdir d; done' "$name/$name" &
+    as_user sh -ec "cd $name/$name; while [ ! -e ../stop ]; do mkdir d; seq 5000 > d/f; mv d/f g; rmdir d; done" &
+    writers+=($!)
 done
 lunfs quota a set --user 1000 --limit 20M
 for name in a b c; do says 'quota +on ' lunfs get "$name"; done
 lunfs quota b check --repair
 touch a/stop
-for _ in a b c; do wait -n; done
+for writer in "${writers[@]}"; do wait "$writer"; done
 for name in a b c; do
     fails "quota exceeded" as_user dd if=/dev/zero of="$name/$name/big" bs=1M count=12 conv=fsync
     rm "$name/$name/big"

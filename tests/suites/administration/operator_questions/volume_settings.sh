@@ -13,7 +13,7 @@ fails "several|more than one|2 " lunfs get
 lunfs set b drain=4500ms
 soon says 'drain +4.5 ' lunfs get a
 says 'settings +drain=4.5 ' lunfs status a
-says "ann: lunfs set b drain=4500ms" lunfs events a
+says "ann on b ran: lunfs set b drain=4500ms" lunfs events a
 
 for assignment in drain drain= drain=0 drain=1h dead_after=never quota=maybe services=on colour=red; do
     fails "${assignment%%=*}" lunfs set a dead_after=60 "$assignment"
