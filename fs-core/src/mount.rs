@@ -55,6 +55,7 @@ pub(crate) mod jindex;
 mod journal_request;
 mod journals;
 pub(crate) mod orphan_scan;
+pub(crate) mod quota_count;
 mod quotas;
 pub(crate) mod system;
 

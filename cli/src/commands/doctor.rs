@@ -57,7 +57,9 @@ fn check_volume(out: &mut Printer, spec: &Path) -> anyhow::Result<bool> {
     let differences = daemon.as_ref().map(super::settings::fstab_differences).unwrap_or_default();
     if !differences.is_empty() {
         let detail = format!("The next mount would have {}.", differences.join(", and "));
-        findings.push(Finding::warning("fstab", detail, "Correct the line, or apply it with mount -o remount."));
+        let remedy = "Correct the line, or run mount -o remount. It keeps options that the line omits, so add noservices, \
+                      nometrics or the default value.";
+        findings.push(Finding::warning("fstab", detail, remedy));
     }
     out.field("device", escape(path.as_os_str().as_encoded_bytes()))?;
     out.field("mounted_here", daemon.is_some())?;

@@ -35,7 +35,7 @@ pub(super) fn insert(lunfs: &clap::Command, arguments: &[OsString]) -> anyhow::R
     let with = |spec: OsString| [before, &[spec], after].concat();
     let parse = |arguments: &[OsString]| lunfs.clone().try_get_matches_from(arguments);
     // The value of an option may be a path too, but it does not come first.
-    let first = after.first().filter(|word| !word.as_encoded_bytes().starts_with(b"-"));
+    let first = after.iter().find(|word| *word != "--json").filter(|word| !word.as_encoded_bytes().starts_with(b"-"));
     let is_omitted = match parse(arguments) {
         Err(error) => error.use_stderr() && !first.is_some_and(|word| is_path(&word.to_string_lossy())),
         // A list can take the place of the mount point. For any other command, that word is a mistyped mount point.

@@ -417,7 +417,7 @@ impl ControlServer {
     }
 
     async fn freeze(&self, client: &ControlClient) -> Result<(), FsError> {
-        self.fs.freeze().await?;
+        self.volume_settings().freeze_between_steps().await?;
         client.has_frozen.store(true, Ordering::Relaxed);
         if let Some(cluster) = &self.cluster {
             cluster.log_own("volume_frozen", "froze the volume");

@@ -1,7 +1,7 @@
 //! Reports the settings that are in force, and changes those of the volume.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use cluster::times::{DeadAfter, Lease};
 use control::ErrorReply;
@@ -18,6 +18,7 @@ use crate::system::volume_settings::{Change, OF_NODE};
 
 /// How long a mount waits for the count of the quota usage. The count of a large volume continues afterwards.
 const COUNT_WAIT: Duration = Duration::from_secs(10);
+const STEP_POLL: Duration = Duration::from_millis(20);
 /// A member's release is known once its heartbeat has been read.
 const VERSIONS_WAIT: Duration = Duration::from_secs(5);
 
@@ -79,7 +80,13 @@ impl VolumeSettings {
         if times != TimesChange::default() {
             let none = || ErrorReply::new(Errno::OPNOTSUPP, "this mount is not a cluster member, so it has no lease");
             let cluster = self.cluster.as_ref().ok_or_else(none)?;
-            if !cluster.set_times(times.with_fitting_lease(cluster.times().lease)).await {
+            let lease = cluster.times().lease;
+            if times.lease.is_none() && times.dead_after.is_some_and(|it| it < lease.into()) {
+                let lease = seconds(lease.as_ms().into());
+                let message = format!("dead_after must be at least the lease ({lease} s); set a shorter lease with it");
+                return Err(ErrorReply::new(Errno::INVAL, message));
+            }
+            if !cluster.set_times(times).await {
                 let late =
                     "the change is not stored yet, because a node or the disk does not respond; see 'lunfs status'";
                 return Err(ErrorReply::new(Errno::TIMEDOUT, late));
@@ -97,6 +104,18 @@ impl VolumeSettings {
         let mode = Some(self.fs.quota_mode()).filter(|mode| mode.accounts());
         let off = || ErrorReply::new(Errno::INVAL, "quotas are off; 'lunfs set quota=on' counts the usage");
         self.set_quota_mode(mode.ok_or_else(off)?, true).await
+    }
+
+    /// Freezes the volume. A step of a quota count holds it frozen too, but only briefly.
+    pub(super) async fn freeze_between_steps(&self) -> Result<(), FsError> {
+        let began = Instant::now();
+        loop {
+            let is_counting = self.fs.is_counting_quotas() && began.elapsed() < COUNT_WAIT;
+            match self.fs.freeze().await {
+                Err(FsError::Frozen) if is_counting => tokio::time::sleep(STEP_POLL).await,
+                done => return done,
+            }
+        }
     }
 
     async fn set_quota_mode(&self, mode: QuotaMode, recounts: bool) -> Result<(), ErrorReply> {

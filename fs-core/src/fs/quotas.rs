@@ -7,7 +7,7 @@ use futures_util::future::{Either, select};
 use super::{Fs, OpFuture};
 use crate::error::FsError;
 use crate::glock::interrupt::interruptible;
-use crate::ops::quota_count;
+use crate::mount::quota_count;
 use crate::quota::{self, Quota, QuotaId, QuotaMode, QuotaSetting, SetQuota};
 
 impl Fs {

@@ -21,7 +21,6 @@ pub mod journals;
 pub mod label;
 pub mod lookup;
 mod overwrite;
-pub(crate) mod quota_count;
 pub(crate) mod readdir;
 pub mod rename;
 pub(crate) mod space_retry;

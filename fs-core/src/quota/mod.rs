@@ -45,14 +45,13 @@ pub(crate) mod state;
 pub use certificate::request_recount;
 pub use record::Quota;
 pub(crate) use record::QuotaRecord;
-pub use setting::QuotaSetting;
 pub(crate) use state::Quotas;
 
 use crate::error::FsError;
 use crate::format::dinode::flags;
 use crate::glock::service::{Mode as LockMode, Name};
 use crate::stage::Stage;
-pub use crate::types::quota::{QuotaId, QuotaKind, QuotaMode};
+pub use crate::types::quota::{QuotaId, QuotaKind, QuotaMode, QuotaSetting};
 use crate::volume::Volume;
 
 /// The values that [`set`] changes: each field that is `Some`.

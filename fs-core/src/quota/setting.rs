@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 
 use zerocopy::{FromBytes, Immutable, IntoBytes};
 
-use super::{QuotaId, QuotaKind, QuotaMode, QuotaRecord, SetQuota, file, leftover};
+use super::{QuotaId, QuotaKind, QuotaMode, QuotaRecord, QuotaSetting, SetQuota, file, leftover};
 use crate::error::{FsError, one_line};
 use crate::format::U64;
 use crate::format::dinode::flags;
@@ -22,24 +22,6 @@ use crate::volume::Volume;
 
 /// mkfs writes this record, so storing the setting needs no free block.
 const HOLDER: QuotaId = QuotaId::user(0);
-
-/// The stored quota mode.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct QuotaSetting {
-    pub mode: QuotaMode,
-    /// The usage covers the inodes before this block.
-    pub counted_until: BlockAddr,
-}
-
-impl QuotaSetting {
-    pub(crate) const ALL_COUNTED: BlockAddr = BlockAddr(u64::MAX);
-
-    /// Whether the usage covers all inodes. Until then it is too low.
-    #[must_use]
-    pub fn is_counted(self) -> bool {
-        self.counted_until == Self::ALL_COUNTED
-    }
-}
 
 #[derive(Debug, Clone, Copy, FromBytes, IntoBytes, Immutable)]
 #[repr(C)]

@@ -10,13 +10,12 @@ use parking_lot::Mutex;
 use super::accounts::Accounts;
 use super::changes::ChangeFile;
 use super::record::Quota;
-use super::setting::QuotaSetting;
 use crate::error::FsError;
 use crate::glock::interrupt::with_lock_timeout;
 use crate::glock::service::{Mode as LockMode, Name};
 use crate::glock::{GlockGuard, Glocks};
 use crate::types::env::Env;
-use crate::types::quota::{QuotaId, QuotaMode};
+use crate::types::quota::{QuotaId, QuotaMode, QuotaSetting};
 use crate::types::{BlockAddr, InodeNo};
 
 /// In `Contended`, stands for [`Name::QUOTAS`] if the caller should wait only for `GLOCK_TIMEOUT`, and then use the

@@ -1,5 +1,7 @@
 //! The quota mode of a mount, and the subject of a quota.
 
+use super::BlockAddr;
+
 /// The group whose record holds the header of directory quotas.
 pub const DIRECTORY_HEADER_ID: u32 = 0xfd1a_0000;
 /// The groups whose records serve as the accounts of directory quotas.
@@ -90,5 +92,23 @@ impl std::fmt::Display for QuotaId {
             QuotaKind::Group => "group",
         };
         write!(f, "{kind} {}", self.id)
+    }
+}
+
+/// The stored quota mode.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct QuotaSetting {
+    pub mode: QuotaMode,
+    /// The usage covers the inodes before this block.
+    pub counted_until: BlockAddr,
+}
+
+impl QuotaSetting {
+    pub(crate) const ALL_COUNTED: BlockAddr = BlockAddr(u64::MAX);
+
+    /// Whether the usage covers all inodes. Until then it is too low.
+    #[must_use]
+    pub fn is_counted(self) -> bool {
+        self.counted_until == Self::ALL_COUNTED
     }
 }

@@ -130,6 +130,9 @@ pub(crate) fn node_problems(Replies { report, settings, .. }: &Replies, place: &
         }
     };
     if settings.is_counting {
+        for frozen in found.iter_mut().filter(|problem| problem.health == Health::Frozen) {
+            frozen.summary = format!("a step of the quota count is running, or {}", frozen.summary);
+        }
         let detail = "A node is counting the usage of users and groups. Until it has finished, their usage is too low, \
                       and each step of the count freezes the volume for about a second.";
         let summary = "quotas are being counted".to_owned();

@@ -112,7 +112,7 @@ def failover(session: Session) -> None:
 def administration(session: Session) -> None:
     """Routine tasks on a healthy cluster."""
     node1, node2, node3 = session.nodes
-    fenced_cluster(session.nodes, "_netdev,services,quota=on")
+    fenced_cluster(session.nodes, "_netdev,services")
     on_host(f"truncate --size=20G $(losetup --noheadings --output=BACK-FILE {node1.disk})")
     on_host(f"losetup --set-capacity {node1.disk}; losetup --set-capacity {node2.disk}")
     session.show("administration.md#growing", 1)
@@ -120,6 +120,7 @@ def administration(session: Session) -> None:
     session.show("administration.md#growing", 2)
 
     node1.must("mkdir /mydata/www; head -c 20M /dev/zero >/mydata/www/video; chown -R www-data: /mydata/www")
+    session.show("administration.md#settings")
     session.show("administration.md#quotas")
     session.show("administration.md#directory-quotas")
     session.show("monitoring.md#events", 2)

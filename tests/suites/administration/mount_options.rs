@@ -168,8 +168,6 @@ fn a_remount_refuses_to_change_fixed_options() {
         "commit=5",
         "cache=64M",
         "data=writeback",
-        "quota=on",
-        "noquota",
         "quota_quantum=5",
         "noacl",
         "discard",

@@ -227,8 +227,7 @@ fn check_finds_and_repairs_usage_from_a_mount_without_quotas() {
     let scratch = Scratch::new("quota-check");
     let (volume, mount) = new_mount(&scratch, "noquota");
     as_user(mount.dir(), "head -c 30000 /dev/zero > a").ok();
-    // Limits can be read and set although quotas are off.
-    quota(mount.dir(), "set --user 1000 --limit 100M").ok();
+    // Quotas can be read although they are off.
     assert_eq!((used(mount.dir(), "--user 1000"), get(mount.dir(), "--user 1000")["mode"].as_str()), (0, Some("off")));
     mount.umount();
     let outcome = quota(volume.image(), "check --json").status_is(&[1]);
@@ -238,6 +237,8 @@ fn check_finds_and_repairs_usage_from_a_mount_without_quotas() {
     quota(volume.image(), "check --repair").ok();
     assert_counted(&volume);
     assert_eq!(used(volume.image(), "--group 1000"), 9);
+    quota(volume.image(), "set --user 1000 --limit 100M").ok();
+    quota(volume.image(), "check --repair").ok();
     assert_eq!(get(volume.image(), "--user 1000")["limit_blocks"], 25600);
 
     // Limits can be set on the device, without a mount.
@@ -377,13 +378,14 @@ fn a_limit_that_cannot_work_as_meant_is_set_with_a_warning() {
     assert_eq!(set(volume.image(), "--limit 10GB --warn 1.5G"), "");
     let mount = Mount::foreground(&volume, &scratch.path("mnt"), "single");
     let warnings = set(mount.dir(), "--limit 10");
-    assert!(["above the limit", "in bytes", "quota=on"].iter().all(|part| warnings.contains(part)), "{warnings}");
+    assert!(["above the limit", "in bytes"].iter().all(|part| warnings.contains(part)), "{warnings}");
+    assert_eq!(get(mount.dir(), "--user 5")["mode"], "on");
     assert_eq!(set(mount.dir(), "--limit none"), "");
     mount.umount();
 }
 
 #[test]
-fn the_report_warns_only_of_files_that_were_written_without_quotas() {
+fn the_first_mount_with_quotas_counts_the_files_that_were_written_without() {
     needs();
     let _watchdog = Watchdog::minutes("uncounted usage", 3);
     for first in ["quota=on", "quota=off"] {
@@ -392,7 +394,8 @@ fn the_report_warns_only_of_files_that_were_written_without_quotas() {
         as_user(mount.dir(), "fallocate -l 40M file").ok();
         mount.umount();
         let mount = Mount::foreground(&volume, &scratch.path("mnt"), "quota=on");
-        assert_eq!(quota(mount.dir(), "report").ok().stderr.contains("check --repair"), first == "quota=off");
+        assert_eq!(quota(mount.dir(), "report").ok().stderr, "");
+        assert!(used(mount.dir(), "--user 1000") > 10_240, "{first}");
         mount.umount();
     }
 }

@@ -486,3 +486,22 @@ fn under_appends(nodes: &[Detached; 3], action: impl FnOnce() + Send) {
         assert_eq!(std::fs::read_to_string(node.path("log")).unwrap(), expected);
     }
 }
+
+#[test]
+fn quotas_wait_for_the_upgrade_and_notice_writes_of_the_previous_release() {
+    needs();
+    let (_watchdog, scratch) = (Watchdog::minutes("quotas beside 0.5.0", 5), Scratch::new("release-quotas"));
+    let script = r#"set -e; cd "$1"; new=$2 old=$3; mkdir a b
+        trap '"$new" umount a || :; "$old" umount b || :' EXIT
+        mount() { "$1" mount volume.img "$2" -o "node=$2,addr=127.0.0.1,dead_after=120"; }
+        "$new" mkfs -q -j 2 -J 8M volume.img 256M
+        mount "$old" b; mount "$new" a
+        "$new" set a quota=on 2>&1 | grep "node b runs an older release"
+        "$old" umount b; "$new" set a quota=on; "$new" umount a
+        mount "$old" b; fallocate -l 40M b/file; "$old" umount b
+        mount "$new" a
+        "$new" quota a report 2>&1 | grep "check --repair"
+        "$new" quota a check --repair
+        test -z "$("$new" quota a report 2>&1 >/dev/null)""#;
+    bash(script, [scratch.dir(), need::lunfs().as_ref(), &released::program(NEWEST.0)]).ok();
+}

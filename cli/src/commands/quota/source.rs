@@ -133,7 +133,10 @@ impl Source {
                     Err(ControlError::Refused { errno, message }) if errno == Errno::OPNOTSUPP.raw_os_error() => {
                         eprintln!("lunfs quota: warning: {}", printable(&message));
                     }
-                    Err(error) => return Err(error).context("the limit is stored, but quotas could not be turned on"),
+                    Err(error) => {
+                        return Err(error)
+                            .context("the limit is stored, but quotas may still be off; see 'lunfs get quota'");
+                    }
                 }
             }
             Self::Mount { .. } => {}
