@@ -5,7 +5,7 @@ use std::os::unix::net::UnixListener;
 
 use crate::{Client, Command, Request, VERSION};
 
-/// Each request after its version, and whether it needs root. Only `commit` is newer than 0.5.0.
+/// Each request after its version, and whether it needs root. `commit` and the last four are newer than 0.5.0.
 const REQUESTS: &[(&str, bool)] = &[
     (r#""volume""#, false),
     (r#""nodes""#, false),
@@ -54,6 +54,10 @@ const REQUESTS: &[(&str, bool)] = &[
     (r#""quotas""#, true),
     (r#""record_command","user":"root","line":"lunfs thaw""#, true),
     (r#""usage""#, false),
+    (r#""settings""#, false),
+    (r#""set","assignments":["quota=on"],"are_options":true"#, true),
+    (r#""recount_quotas""#, true),
+    (r#""deleted_files""#, true),
 ];
 
 /// The message with which every release refuses the command `name` if it lacks it.

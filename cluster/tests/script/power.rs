@@ -53,8 +53,8 @@ pub fn run_with_agent(script: &mut Script, ms: u64, state: PowerState) -> usize 
 /// Two nodes with an agent, which has reported the machine of node 1 as `state`.
 pub fn pair(state: PowerState) -> (Script, NodeId) {
     let mut script = stalls::cluster(2, |number| config(number, Fences::AGENT));
-    assert!(run_with_agent(&mut script, 3000, state) > 0);
     let peer = member(&script, 1);
+    assert!(run_with_agent(&mut script, 3000, state) > 0);
     (script, peer)
 }
 

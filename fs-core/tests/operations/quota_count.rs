@@ -1,20 +1,43 @@
 //! Tests the quota mode that is stored on the volume, and the count of the usage while the volume is in use.
 
 use std::cell::Cell;
+use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 use fs_core::format::block_size::BlockSize;
-use fs_core::fs::Fs;
+use fs_core::fs::{Fs, MountOptions};
 use fs_core::quota::{QuotaMode, QuotaSetting};
+use fs_core::types::attr::Timestamp;
+use fs_core::types::env::Env;
 use futures_util::future::join;
 
 use super::quota::{assert_counted, caller, change, mount};
 use crate::common::{ForkDisk, Maker, Rng, new_volume, run};
 
+/// Its monotonic clock advances with each reading, so that a count pauses between its steps.
+#[derive(Debug, Default)]
+struct SteppingEnv(AtomicU64);
+
+impl Env for SteppingEnv {
+    fn now(&self) -> Timestamp {
+        Timestamp { sec: 1_700_000_000, nsec: 1 }
+    }
+
+    fn monotonic(&self) -> Duration {
+        Duration::from_millis(self.0.fetch_add(1, Ordering::Relaxed))
+    }
+
+    fn sleep(&self, duration: Duration) -> Pin<Box<dyn Future<Output = ()> + Send + '_>> {
+        Box::pin(tokio::time::sleep(duration))
+    }
+}
+
 /// A volume without quotas, whose files have more owners than one step of a count takes.
 async fn used_volume() -> (Arc<ForkDisk>, Arc<Fs>) {
     let disk = Arc::new(new_volume(Maker::Lunfs, BlockSize::new(4096).unwrap()).await);
-    let fs = mount(&disk, QuotaMode::Off, false).await;
+    let fs = Fs::mount(disk.clone(), MountOptions::default(), Arc::new(SteppingEnv::default())).await.unwrap();
     for id in 0..900 {
         let name = format!("f{id}");
         let attr = fs.mknod(fs.root(), name.as_bytes(), 0o100_644, (0, 0), caller(id * 7, id * 3)).await.unwrap();

@@ -80,7 +80,7 @@ class Site:
     def programs_on(self, machine):
         return [program for program in self.programs if program.machine is machine]
 
-    def boot(self, machine, disk_after=0, network_after=0, other_addresses=0):
+    def boot(self, machine: Machine, disk_after: int = 0, network_after: int = 0, other_addresses: int = 0) -> None:
         """Like systemd, it waits for the disk and mounts once. Returns when disk and network are there."""
         if machine.power_on():
             add = "ip address add 10.${N#n}.$i.1/24 dev other"

@@ -164,7 +164,7 @@ class Machine:
         is_killed = "VmSize" not in fields or int(fields["ShdPnd"], 16) >> (signal.SIGKILL - 1) & 1
         return {} if is_killed else fields
 
-    def runs(self, name):
+    def runs(self, name: str) -> bool | None:
         with contextlib.suppress(OSError):
             proc = f"/proc/{self.init}/root/proc"
             pids = [pid for pid in os.listdir(proc) if pid.isdigit() and read(f"{proc}/{pid}/comm").strip() == name]

@@ -138,8 +138,8 @@ def lost_steps(jobs: list[Job]) -> dict[Job, list[Step]]:
 
 
 class Client:
-    def __init__(self):
-        self.served = [0]
+    def __init__(self) -> None:
+        self.served = [0.0]
         background(self.run)
 
     def longest_outage(self, since: float) -> float:

@@ -249,6 +249,7 @@ fn check_finds_and_repairs_usage_from_a_mount_without_quotas() {
     finish(&volume, mount);
 
     // `check` refuses a volume with a dirty journal.
+    quota(volume.image(), "set --user 1000 --limit none").ok();
     let mount = Mount::foreground(&volume, &scratch.path("mnt"), "single,quota=account");
     as_user(mount.dir(), "echo b > b; sync b").ok();
     mount.kill();

@@ -496,12 +496,12 @@ fn quotas_wait_for_the_upgrade_and_notice_writes_of_the_previous_release() {
         mount() { "$1" mount volume.img "$2" -o "node=$2,addr=127.0.0.1,dead_after=120"; }
         "$new" mkfs -q -j 2 -J 8M volume.img 256M
         mount "$old" b; mount "$new" a
-        "$new" set a quota=on 2>&1 | grep "node b runs an older release"
+        { ! "$new" set a quota=on; } 2>&1 | grep "node b runs an older release"
         "$old" umount b; "$new" set a quota=on; "$new" umount a
         mount "$old" b; fallocate -l 40M b/file; "$old" umount b
         mount "$new" a
         "$new" quota a report 2>&1 | grep "check --repair"
         "$new" quota a check --repair
         test -z "$("$new" quota a report 2>&1 >/dev/null)""#;
-    bash(script, [scratch.dir(), need::lunfs().as_ref(), &released::program(NEWEST.0)]).ok();
+    bash(script, [scratch.dir(), need::lunfs(), &released::program(NEWEST.0)]).ok();
 }
