@@ -62,11 +62,12 @@ fn a_count_is_exact_beside_changes_and_is_repeated_after_a_crash() {
         };
         let work = async {
             while !is_done.get() {
-                change(&fs, &mut rng, &mut names, 4096, &mut 0).await;
-                changes += u32::from(is_midway(fs.quota_setting()));
-                if crashed.is_none() && is_midway(fs.quota_setting()) {
+                // More changes would fill the volume.
+                if is_midway(fs.quota_setting()) && changes < 300 {
                     fs.sync().await.unwrap();
-                    crashed = Some(Arc::new(disk.fork()));
+                    crashed.get_or_insert_with(|| Arc::new(disk.fork()));
+                    change(&fs, &mut rng, &mut names, 4096, &mut 0).await;
+                    changes += 1;
                 }
                 tokio::task::yield_now().await;
             }

@@ -21,7 +21,8 @@ pub(super) fn warn(source: &Source, spec: &Path) {
 }
 
 fn compare(source: &Source, spec: &Path) -> anyhow::Result<Option<String>> {
-    let Some(daemon) = Daemon::at(spec)
+    let Some(daemon) = Daemon::of(spec)
+        .ok()
         .filter(|_| source.mode().is_some_and(|mode| mode.accounts()) && rustix::process::geteuid().is_root())
     else {
         return Ok(None);
