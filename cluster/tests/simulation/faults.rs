@@ -139,9 +139,7 @@ impl Simulation {
             }
             Fault::LoseDisk => {
                 self.machines[machine].path.cut_until = until;
-                if let Some(process) = self.machines[machine].process.as_mut().filter(|_| other != machine) {
-                    process.resigns_until = until;
-                }
+                self.machines[machine].path.resigns_until = if other == machine { 0 } else { until };
             }
             Fault::AllLoseDisk => {
                 for machine in &mut self.machines {

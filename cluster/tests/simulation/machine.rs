@@ -16,6 +16,8 @@ pub const WATCHDOG: Us = 6 * S;
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Path {
     pub cut_until: Us,
+    /// During a cut until this time, the node has a service that a peer could take over.
+    pub resigns_until: Us,
     pub slow_until: Us,
     pub failing_until: Us,
     /// The next write takes this long, without any error.

@@ -62,8 +62,6 @@ pub struct Process {
     pub service_deadline: Tick,
     /// That deadline has passed at some time.
     pub has_stopped_services: bool,
-    /// Until this time, it has a service that a peer could take over.
-    pub resigns_until: Us,
     pub resuming: Option<Resuming>,
 }
 
@@ -99,7 +97,6 @@ impl Process {
             services: None,
             service_deadline: Tick(0),
             has_stopped_services: false,
-            resigns_until: 0,
             resuming: None,
         }
     }

@@ -65,10 +65,10 @@ impl Simulation {
 
     /// Stops the services of a process that has lost the disk, and lets it resign, if a peer could take them over.
     pub(super) fn resign_if_due(&mut self, machine: usize, number: u64) {
-        let (now, local) = (self.now, self.local_time(machine));
+        let (may_resign, local) = (self.now < self.machines[machine].path.resigns_until, self.local_time(machine));
         let Some(process) = self.process(machine, number) else { return };
         let is_running = process.paused_until.is_none() && process.leave.is_none() && process.recovering.is_empty();
-        if is_running && now < process.resigns_until && !process.engine.successors(local).is_empty() {
+        if is_running && may_resign && !process.engine.successors(local).is_empty() {
             (process.leave, process.services) = (Some((false, false)), None);
             self.log(|| format!("m{machine}: process {number} resigns"));
             self.input(machine, number, Input::Resign);

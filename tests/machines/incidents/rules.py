@@ -195,6 +195,8 @@ class Round:
 
     def check_bulk_job(self, was_synced):
         if not self.bulk.wait():
+            # After a loss, its sync fails until the record is cleared, and up to twice more.
+            self.bulk.machine.run("lunfs clear $M; lunfs sync $M || lunfs sync $M")
             self.restart(self.bulk)
         if not self.bulk.wait():
             self.violate(4, f"{self.bulk} does not succeed: {self.bulk.errors()}")
