@@ -57,6 +57,9 @@ def nfs(site):
     (first.dir / "ganesha.conf").write_text(block("EXPORT {"))
     for machine in site.machines:
         machine.must("mount -t tmpfs state /var/lib")
+        # Ganesha reads the UUID from the mount's anchor, whose node devtmpfs would have created.
+        major, minor = machine.device_number().split(":")
+        machine.must(f"[ $(stat -c %Hr:%Lr /dev/sdb) = {major}:{minor} ] || mknod /dev/loop{minor} b {major} {minor}")
     first.must("mkdir $M/nfs && cp $D/ganesha.conf $M/nfs")
     first.must(f"set -e; {block('ganesha.nfsd')}echo text >$M/export/file; lunfs sync $M")
     path = [words(LOOKUP) + opaque(name) for name in (b"export", b"file")]
