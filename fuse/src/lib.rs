@@ -141,12 +141,13 @@ pub struct FuseProtocol {
 }
 
 impl FuseProtocol {
-    /// Whether descriptors with `O_DIRECT` get `FOPEN_PARALLEL_DIRECT_WRITES`, which FUSE 7.38 has introduced.
+    /// Whether descriptors with `O_DIRECT` get `FOPEN_PARALLEL_DIRECT_WRITES`. A kernel without that flag ignores it,
+    /// and RHEL 9 has it with an older version of FUSE than Linux 6.2, so the version does not count.
     ///
     /// Where they can be mapped, mmap(2) would wait for such writes, uninterruptibly and with the address space locked.
     /// A write may need that lock for its buffer, or wait for a thaw.
     pub const fn has_parallel_writes(self) -> bool {
-        self.minor >= 38 && !self.maps_direct_opens
+        !self.maps_direct_opens
     }
 }
 

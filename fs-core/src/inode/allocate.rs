@@ -1,5 +1,5 @@
-//! Preallocates blocks for a range of a file. The format has no unwritten extents, so the device zeroes each block
-//! before the transaction that adds it to the file.
+//! Preallocates blocks for a range of a file. The format has no unwritten extents, so each block has zeroes or newer
+//! data on the disk before the transaction that adds it to the file.
 
 use crate::disk::blocks::{BlockImage, Blocks};
 use crate::error::FsError;
@@ -12,6 +12,15 @@ use crate::types::BlockAddr;
 pub(crate) const ALLOCATE_BLOCKS_MAX: u64 = 1024;
 /// The most pointer arrays that one step examines before other users of the inode can run.
 const ARRAYS_MAX: usize = 1024;
+
+/// The way in which new blocks get their zeroes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Zeroing {
+    /// As ordered data in the cache, which the program often replaces before it is written.
+    Cached,
+    /// With a request that the caller waits for. Many devices then transfer no data.
+    OnDevice,
+}
 
 /// The first unallocated logical block from `at` up to `end`, or `end` if there is none. If the search reaches its
 /// limit first, returns the block at which to resume.
@@ -43,18 +52,20 @@ pub(crate) async fn zero(
     dinode: &Dinode,
     extents: Vec<map::Extent>,
     overwrite: bool,
+    zeroing: Zeroing,
 ) -> Result<(), FsError> {
     // All blocks share one copy-on-write image.
     let zeroes: BlockImage = std::iter::repeat_n(0, stage.block_size().bytes()).collect();
     for extent in extents {
         let Some(start) = extent.addr.filter(|_| extent.fresh || overwrite) else { continue };
         stage.volume().rgrps.check_data(start, extent.count)?;
-        if extent.fresh && !dinode.is_journaled() && !mutant!(ZeroesNotOrdered) {
+        let is_ordered = extent.fresh && !mutant!(ZeroesNotOrdered);
+        if is_ordered && !dinode.is_journaled() && zeroing == Zeroing::OnDevice {
             stage.volume().journal.zero_new_blocks(start, extent.count).await?;
             continue;
         }
         for addr in (start.0..).take(usize::try_from(extent.count).unwrap_or(usize::MAX)).map(BlockAddr) {
-            content::put(stage, dinode, addr, BlockImage::clone(&zeroes), false);
+            content::put(stage, dinode, addr, BlockImage::clone(&zeroes), is_ordered);
         }
     }
     Ok(())

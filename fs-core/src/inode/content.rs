@@ -23,6 +23,8 @@ use crate::volume::Volume;
 pub(crate) const WRITE_BLOCKS_MAX: u64 = 256;
 /// The largest gap between two extents that one read request covers.
 const GAP_BLOCKS_MAX: u64 = 2;
+/// A read of this many extents passes through the cache, because the requests that it saves cost more than a copy.
+const FRAGMENTS_MIN: usize = 8;
 
 #[derive(Clone, Copy)]
 struct FileView<'a> {
@@ -72,6 +74,11 @@ pub(crate) async fn read_from(
         && let Some((buf, skipped)) = read_across_gap(file, head, tail).await?
     {
         return Ok(ReadData::new(buf, skipped + start, len_bytes));
+    }
+    // A prefetch joins the requests for blocks that lie close on the disk, whatever their order in the file.
+    if let Some(cache) = cached_data.filter(|_| extents.len() >= FRAGMENTS_MIN) {
+        let is_short = |extent: &&Extent| extent.count < volume.disk.request_cost_blocks() as u64;
+        Box::pin(cache.prefetch(map::addrs_of(extents.iter().filter(is_short)), None).read()).await;
     }
     let buf = match extents.as_slice() {
         [single] => read_except(file, single, 0..0).await?,
@@ -207,10 +214,12 @@ async fn write_blocks(stage: &mut Stage<'_>, dinode: &mut Dinode, offset: u64, d
             let to = end.min(block_start + block_bytes);
             let part = part_of(data, from - offset, to - from);
             let whole = part.len() as u64 == block_bytes;
+            let is_covered = from == block_start && to >= old_size.min(block_start + block_bytes);
+            let keeps_old = block_start < old_size && !is_covered;
             let image: BlockImage = if whole {
                 Arc::from(part)
             } else {
-                let mut image = if extent.fresh {
+                let mut image = if extent.fresh || !keeps_old {
                     std::iter::repeat_n(0, stage.block_size().bytes()).collect()
                 } else {
                     stage.data(addr).await?
@@ -229,11 +238,10 @@ async fn write_blocks(stage: &mut Stage<'_>, dinode: &mut Dinode, offset: u64, d
             let longer = to > old_size && !mutant!(LongerFileNotOrdered);
             // If a hole is partly filled, the rest of the block must still read as zeroes after a crash: an earlier
             // fsync has guaranteed that.
-            let is_covered = from == block_start && to >= old_size.min(block_start + block_bytes);
-            let keeps_old = extent.fresh && block_start < old_size && !is_covered;
+            let keeps_zeroes = extent.fresh && keeps_old;
             let by_option = stage.volume().options.data == DataOrder::Ordered && (extent.fresh || longer);
             // A block that this transaction has unstuffed stays ordered, regardless of this argument.
-            put(stage, dinode, addr, image, by_option || keeps_old);
+            put(stage, dinode, addr, image, by_option || keeps_zeroes);
         }
     }
     Ok(())

@@ -252,3 +252,8 @@ async fn descend_for_write(stage: &mut Stage<'_>, dinode: &mut Dinode, block: u6
     }
     Ok(array)
 }
+
+/// The addresses of the blocks of `extents`.
+pub(crate) fn addrs_of<'a>(extents: impl IntoIterator<Item = &'a Extent>) -> impl Iterator<Item = BlockAddr> {
+    extents.into_iter().filter_map(|extent| Some(extent.addr?.0..extent.end_addr()?.0)).flatten().map(BlockAddr)
+}

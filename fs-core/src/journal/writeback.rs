@@ -89,7 +89,11 @@ impl Journal {
         let blocks = self.state.lock().dirty_blocks(only);
         let mut todo = blocks.as_slice();
         while !todo.is_empty() {
-            todo = self.write_next_batch(todo, only, &streams, WRITES_MAX).await?;
+            let _data_lock = match only {
+                Some(ino) => (Some(self.writing_data.lock_inode(ino).await), None),
+                None => (None, Some(self.writing_data.lock_all().await)),
+            };
+            todo = self.write_next_batch(todo, &streams, WRITES_MAX).await?;
         }
         Ok(())
     }
@@ -97,9 +101,16 @@ impl Journal {
     /// Called after a buffered write to `ino`. If the backlog would delay other programs, the writer reduces it by one
     /// batch.
     pub(crate) async fn throttle(&self, ino: InodeNo) -> Result<(), FsError> {
+        if self.excess(ino).is_some() { Box::pin(self.write_excess(ino)).await } else { Ok(()) }
+    }
+
+    /// Selects the batch under the lock. Concurrent writers would otherwise select nearly the same one, and each but
+    /// the first would find only a block or two of it still dirty.
+    async fn write_excess(&self, ino: InodeNo) -> Result<(), FsError> {
+        let _data_lock = self.writing_data.lock_all().await;
         if let Some(todo) = self.excess(ino) {
             let depth = self.state.lock().pace.background_depth();
-            Box::pin(self.write_next_batch(&todo, None, &[ino], depth)).await?;
+            self.write_next_batch(&todo, &[ino], depth).await?;
         }
         Ok(())
     }
@@ -127,18 +138,14 @@ impl Journal {
         }
     }
 
-    /// Writes one batch of those blocks of `todo` that are still dirty, and returns the rest.
+    /// Writes one batch of those blocks of `todo` that are still dirty, and returns the rest. The caller holds the
+    /// data write lock for them.
     async fn write_next_batch<'a>(
         &self,
         mut todo: &'a [(BlockAddr, InodeNo)],
-        only: Option<InodeNo>,
         streams: &[InodeNo],
         depth: usize,
     ) -> Result<&'a [(BlockAddr, InodeNo)], FsError> {
-        let data_lock = match only {
-            Some(ino) => (Some(self.writing_data.lock_inode(ino).await), None),
-            None => (None, Some(self.writing_data.lock_all().await)),
-        };
         let mut batch = DataBatch::default();
         let cost = |batch: &DataBatch| batch.blocks.len().max(batch.requests * self.disk.request_cost_blocks());
         {
@@ -161,7 +168,6 @@ impl Journal {
                 pace.rate.note(batch.requests, took);
             }
         }
-        drop(data_lock);
         for (addr, ..) in batch.data().filter(|(.., ino)| streams.contains(ino)) {
             self.cache.forget(addr);
         }

@@ -8,7 +8,8 @@ use crate::format::dinode::{Dinode, flags};
 use crate::glock::GlockGuard;
 use crate::glock::interrupt::{InterruptibleSteps, yield_now};
 use crate::glock::service::Mode;
-use crate::inode::{allocate, beyond_eof, content, map, punch, truncate};
+use crate::inode::allocate::{self, Zeroing};
+use crate::inode::{beyond_eof, content, map, punch, truncate};
 use crate::mount::counts;
 use crate::ops::attrs::{check_changeable, check_privileges, drop_privileges};
 use crate::ops::data::check_regular;
@@ -21,6 +22,8 @@ use crate::volume::{Volume, touch};
 /// The most extents that one step allocates. Zeroing each takes a request to the disk, while other users of the file
 /// wait, and so does a listing of its directory.
 const NEW_EXTENTS_MAX: usize = 16;
+/// The largest range whose zeroes are cached. Transferring more takes longer than the request that the call saves.
+const CACHED_BYTES_MAX: u64 = 1 << 20;
 
 /// The outcome of staging a step.
 enum Staged {
@@ -70,13 +73,16 @@ pub(crate) async fn fallocate(
         let (_guard, dinode) = lock_to_change(volume, ino).await?;
         beyond_eof::clear(volume, &dinode, range.end).await?;
     }
+    let is_small = range.end - range.start <= CACHED_BYTES_MAX;
+    let zeroing = if is_small { Zeroing::Cached } else { Zeroing::OnDevice };
     let mut at = Some(range.start);
     let steps = InterruptibleSteps::begin();
     while let Some(start) = at {
         if !should_continue() {
             return Err(FsError::Interrupted);
         }
-        at = step(volume, ino, start..range.end, how, caller).await?;
+        at = step(volume, ino, start..range.end, (how, zeroing), caller).await?;
+        volume.journal.throttle(ino).await?;
         if at.is_some() {
             steps.done();
             yield_now().await;
@@ -149,7 +155,7 @@ async fn step(
     volume: &Volume,
     ino: InodeNo,
     range: Range<u64>,
-    how: Allocation,
+    (how, zeroing): (Allocation, Zeroing),
     caller: Caller,
 ) -> Result<Option<u64>, FsError> {
     // Each step passes the freeze barrier separately, so that a freeze waits for only one.
@@ -164,8 +170,10 @@ async fn step(
         let mut dinode = dinode.clone();
         let mut stage = Stage::new(volume, ino).on_behalf_of(caller);
         let changed = match how {
-            Allocation::Allocate { keep_size } => fill(&mut stage, &mut dinode, &range, blocks, false, keep_size).await,
-            Allocation::Zero { keep_size } => fill(&mut stage, &mut dinode, &range, blocks, true, keep_size).await,
+            Allocation::Allocate { keep_size } | Allocation::Zero { keep_size } => {
+                let zero = matches!(how, Allocation::Zero { .. });
+                fill(&mut stage, &mut dinode, &range, (blocks, zeroing), zero, keep_size).await
+            }
             Allocation::Punch => punch(&mut stage, &mut dinode, &range).await.map(Staged::Until),
         };
         let done = match changed {
@@ -200,7 +208,7 @@ async fn fill(
     stage: &mut Stage<'_>,
     dinode: &mut Dinode,
     range: &Range<u64>,
-    blocks_max: u64,
+    (blocks_max, zeroing): (u64, Zeroing),
     zero: bool,
     keep_size: bool,
 ) -> Result<Staged, FsError> {
@@ -239,7 +247,7 @@ async fn fill(
         if let Some(excess) = extents.iter().filter(|extent| extent.fresh).nth(NEW_EXTENTS_MAX) {
             return Ok(Staged::Fragmented { blocks_max: excess.first - first });
         }
-        allocate::zero(stage, dinode, extents, overwrite).await?;
+        allocate::zero(stage, dinode, extents, overwrite, zeroing).await?;
     }
     if stop < end {
         return Ok(Staged::Until(Some(stop * block_bytes)));

@@ -273,6 +273,10 @@ pub(crate) async fn write(
     let given = data.len();
     let data = if how.from_cache { before_eof(data, start, dinode.size) } else { data };
     beyond_eof::clear(volume, &dinode, start).await?;
+    if !how.direct {
+        // The prefetch may need indirect blocks that the write does not, and the write meets its own errors.
+        prefetch::before_write(volume, &dinode, start..start.saturating_add(data.len() as u64)).await.ok();
+    }
     let mut done = 0;
     let mut failed = None;
     while done < data.len() {

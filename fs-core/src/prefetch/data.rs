@@ -1,4 +1,4 @@
-//! Prefetches file data, for sequential reads and for scans of small files.
+//! Prefetches file data, for sequential reads, partial overwrites and scans of small files.
 
 use std::ops::Range;
 
@@ -9,7 +9,7 @@ use crate::error::FsError;
 use crate::format::dinode::Dinode;
 use crate::format::indirect::{FIRST_IN_DINODE, pointer};
 use crate::glock::GlockGuard;
-use crate::inode::map;
+use crate::inode::map::{self, Extent};
 use crate::patterns::PrefetchTarget;
 use crate::types::{BlockAddr, FileKind, InodeNo};
 use crate::volume::Volume;
@@ -20,6 +20,35 @@ const SCAN_BATCH_BLOCKS: usize = 128;
 const SCAN_BUDGET_DIVISOR: usize = 16;
 /// The largest file whose data a scan prefetches.
 const SMALL_BYTES_MAX: u64 = 128 << 10;
+/// A writer that has dirty data within this many blocks before its position moves forward, though it may leave gaps.
+const WRITER_GAP_BLOCKS: u64 = 4;
+/// The blocks that are read for such a writer at once.
+const WRITER_AHEAD_BLOCKS: u64 = 64;
+
+/// Called before a buffered write. If it keeps a part of a block that is not cached, and its writer moves forward, this
+/// reads that block together with the next ones.
+pub(crate) async fn before_write(volume: &Volume, dinode: &Dinode, bytes: Range<u64>) -> Result<(), FsError> {
+    let (blocks, block_bytes) = (volume.blocks(dinode.ino), volume.block_size().bytes_u64());
+    if dinode.is_stuffed() || bytes.end >= dinode.size {
+        return Ok(());
+    }
+    let mut missing = None;
+    for edge in [bytes.end, bytes.start].into_iter().filter(|edge| !edge.is_multiple_of(block_bytes)) {
+        let block = edge / block_bytes;
+        if map::extent_at(&blocks, dinode, block, block + 1).await?.addr.is_some_and(|addr| !blocks.has(addr)) {
+            missing = Some(block);
+        }
+    }
+    let Some(first) = missing else { return Ok(()) };
+    let behind = first.saturating_sub(WRITER_GAP_BLOCKS);
+    let is_dirty = |it: &Extent| it.addr.is_some_and(|addr| volume.journal.has_unwritten(dinode.ino, addr, it.count));
+    if map::extents(&blocks, dinode, behind, first - behind).await?.iter().any(is_dirty) {
+        let count = WRITER_AHEAD_BLOCKS.min(dinode.size.div_ceil(block_bytes) - first);
+        Box::pin(blocks.prefetch(map::addrs_of(&map::extents(&blocks, dinode, first, count).await?), None).read())
+            .await;
+    }
+    Ok(())
+}
 
 /// Detects a sequential reader and queues readahead for it. Called under the glock, before a read for which the kernel
 /// does no readahead.
@@ -52,8 +81,7 @@ pub(super) async fn read_ahead(
         return Ok(());
     }
     let extents = map::extents(&blocks, dinode, first, end - first).await?;
-    let addrs = extents.iter().filter_map(|extent| Some(extent.addr?.0..extent.end_addr()?.0));
-    let data = blocks.prefetch(addrs.flatten().map(BlockAddr), None);
+    let data = blocks.prefetch(map::addrs_of(&extents), None);
     // Also read the indirect block for the next readahead. The glock is then released, so that writers and peers do not
     // wait for the data.
     let next = end + (end - first);

@@ -318,3 +318,18 @@ fn scan_is_not_replayed_after_another_node_has_replayed_the_journal() {
         assert!(journals.inspect_again(Writer::SINGLE_NODE, Some(scan)).await.unwrap().is_none());
     });
 }
+
+/// The kernel sends the pages of an msync(2) as concurrent writes, and a new one whenever one has ended.
+#[test]
+fn concurrent_scattered_writes_keep_the_disk_busy() {
+    Clock::run(async |clock| {
+        let node = Node::new(clock, 5000).await;
+        let ino = node.create("mapped", 16 << 20).await;
+        node.fs.sync().await.unwrap();
+        let write = async |page: u64| write_all(&node.fs, ino, page * 8192, &[1; 4096]).await.unwrap();
+        let pages = futures_util::StreamExt::for_each_concurrent(futures_util::stream::iter(0..2000), 64, write);
+        let took = node.clock.time_of(pages).await + node.clock.time_of(node.fs.fsync(ino)).await;
+        // The disk needs 0.4 s for these requests, and 4.4 s if they follow each other.
+        assert!(took < SECOND, "{took:?}");
+    });
+}

@@ -6,7 +6,7 @@ use fs_core::fs::{Fs, MountOptions};
 use fs_core::glock::service::Name;
 use fs_core::ops::data::{PageUse, ReadKind};
 use fs_core::types::addr::InodeNo;
-use fs_core::types::attr::{Attr, DirEntry, SetAttr, SetXattr, WriteFlags};
+use fs_core::types::attr::{Allocation, Attr, DirEntry, SetAttr, SetXattr, WriteFlags};
 use fs_core::volume::atime::Atime;
 use futures_util::StreamExt;
 use test_kit::disk::YieldingDisk;
@@ -256,4 +256,49 @@ async fn commit_during_a_copy_writes_at_most_one_batch_of_it() {
     write_all(&fs, log, 5000, &[1; 5000]).await.unwrap();
     fs.fsync(log).await.unwrap();
     assert!(fs.stats().io.writes.bytes - before < 17 << 20);
+}
+
+#[tokio::test]
+async fn appends_into_preallocated_space_read_nothing() {
+    let (fs, ..) = cold(0, 0).await;
+    let ino = create(&fs, 0, &[]).await;
+    fs.fallocate(ino, 0, 8 << 20, Allocation::Allocate { keep_size: true }, ROOT, &|| true).await.unwrap();
+    let content = pattern(1, 400_000);
+    let append = async {
+        for (offset, record) in (0..).step_by(400).zip(content.chunks(400)) {
+            write_all(&fs, ino, offset, record).await.unwrap();
+        }
+    };
+    assert_eq!(reads(&fs, append).await, (0, 0));
+    assert!(*fs.read(ino, 0, 1 << 20).await.unwrap() == *content);
+}
+
+#[tokio::test]
+async fn a_small_fallocate_writes_nothing_that_the_program_overwrites() {
+    let fs = mount(volume_of_groups(4).await, 256 << 20, false).await.unwrap();
+    let (ino, before) = (create(&fs, 0, &[]).await, fs.stats().io.writes);
+    for offset in (0..8).map(|step| step << 16) {
+        fs.fallocate(ino, offset, 1 << 16, Allocation::Allocate { keep_size: false }, ROOT, &|| true).await.unwrap();
+        write_all(&fs, ino, offset, &[1; 1 << 16]).await.unwrap();
+    }
+    assert_eq!(fs.stats().io.writes.requests, before.requests);
+    fs.fsync(ino).await.unwrap();
+    assert!(fs.stats().io.writes.bytes - before.bytes < 9 << 16);
+}
+
+#[tokio::test]
+async fn partial_overwrites_read_ahead_only_if_they_move_forward() {
+    for (stride, requests_max, bytes_max) in [(9000, 30, 300 * 9000 + (1 << 19)), (769 * 9000, 600, 600 * 4096)] {
+        let ((fs, ..), mut content) = (cold(1, PAGES * PAGE).await, pattern(0, PAGES * PAGE));
+        let ino = fs.lookup(fs.root(), b"0").await.unwrap().ino;
+        let overwrite = async {
+            for offset in (0..300).map(|step| step * stride % (PAGES * PAGE - 3000)) {
+                content[offset..][..3000].fill(7);
+                write_all(&fs, ino, offset as u64, &[7; 3000]).await.unwrap();
+            }
+        };
+        let (requests, bytes) = reads(&fs, overwrite).await;
+        assert!(requests <= requests_max && bytes <= bytes_max, "{stride}: {requests} reads, {bytes} bytes");
+        assert!(crate::common::read_whole(&fs, ino).await.unwrap() == content);
+    }
 }

@@ -4,6 +4,7 @@
 //!
 //! | Mainline | Behaviour | Guard |
 //! | --- | --- | --- |
+//! | from 6.2 | Direct writes can share the inode lock | `pages::direct_writes` |
 //! | before 6.15 | SETATTR replies override an invalidation; LINK replies always do | They get no timeout |
 //! | from 6.17 | Writeback zeroes a folio beyond `i_size` | `pages::zeroing`, `pages::zeroed_writes` |
 //! | from 7.3 | A call that raises `i_size` zeroes the pages from the old size on | `size::calls`, `pages::zeroing` |
@@ -19,7 +20,6 @@
 //! | Mainline | Evidence | Feature | Without it |
 //! | --- | --- | --- | --- |
 //! | 5.14 | FUSE 7.34 | A cached write unlocks its pages | No write-through, so no writable `MAP_SHARED` |
-//! | 6.2 | FUSE 7.38 | Direct writes share the inode lock | Threads take turns |
 //! | 6.12 | FUSE 7.41 and its flag | A direct open can be mapped | The page cache, `KernelCache::write_back_mappings` |
 //! | 6.16 | FUSE 7.44 and `/proc/vmstat` | Invalidation waits for writeback | `PageInvalidation::await_writeback` |
 //! | 6.16 | The reply | `INC_EPOCH` | A `single` mount keeps negative dentries after a lease loss |
