@@ -184,8 +184,11 @@ pub async fn mount(
             head::orphan_groups(&**disk.device(), &own_map, own_head.position, own_head.sequence).await?,
         );
     }
-    // Pin it, because log flushes rewrite this block.
-    cache.meta_pinned(files.statfs_change.addr(), BlockKind::DINODE).await?;
+    // Pin them, because the journal changes these blocks without a read.
+    let SystemInodes { statfs_change, inum_range, quota_change, .. } = files;
+    for file in [statfs_change, inum_range] {
+        cache.meta_pinned(file.addr(), BlockKind::DINODE).await?;
+    }
     let start = Start { head: own_head.position, sequence: own_head.sequence, local, writer: me };
     let journal = Journal::new(
         Arc::clone(&disk),
@@ -193,7 +196,7 @@ pub async fn mount(
         Arc::clone(&rgrps),
         Arc::clone(&env),
         own_map,
-        NodeFiles { statfs_change: files.statfs_change, quota_change: files.quota_change },
+        NodeFiles { statfs_change, inum_range, quota_change },
         start,
     );
     let quotas = Quotas::new(options.quota, files.quota, files.quota_change);

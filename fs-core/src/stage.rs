@@ -513,14 +513,14 @@ impl<'v> Stage<'v> {
             delta: self.delta,
             quota: charge.as_ref().map(QuotaReservation::slots).unwrap_or_default(),
             inodes: std::mem::take(&mut self.inodes),
+            receipt: self.served.as_ref().map(|(served, outcome)| Receipt { id: served.id, outcome: *outcome }),
         };
         #[cfg(debug_assertions)]
         self.check_glocks(&change);
         #[cfg(debug_assertions)]
         let change = self.commit_quota_separately(change).await?;
-        let receipt = self.served.as_ref().map(|(served, outcome)| Receipt { id: served.id, outcome: *outcome });
         let served_inodes = if self.served.is_some() { change.changed_inodes() } else { Vec::new() };
-        let number = self.volume.journal.commit_with_receipt(change, receipt).await?;
+        let number = self.volume.journal.commit(change).await?;
         if let Some((served, _)) = &self.served {
             served.transaction.set(number).ok();
             for ino in served_inodes {

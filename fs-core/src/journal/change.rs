@@ -10,6 +10,7 @@ use super::runs::BlockRuns;
 use crate::alloc::rgrps::BitRun;
 use crate::disk::blocks::BlockImage;
 use crate::format::log::StatfsDelta;
+use crate::format::receipt::Receipt;
 use crate::format::system_files::RawQuotaChange;
 use crate::quota::{QuotaId, QuotaKind};
 use crate::types::{BlockAddr, InodeNo};
@@ -99,6 +100,8 @@ pub(crate) struct Change {
     pub quota: Vec<SlotChange>,
     /// The inodes whose fsync must commit this change.
     pub inodes: Vec<InodeNo>,
+    /// For a peer's change. It becomes durable together with the change and all of its data.
+    pub receipt: Option<Receipt>,
 }
 
 impl Change {
@@ -127,7 +130,7 @@ pub(super) struct RunningTransaction {
     /// Logged blocks that this transaction has allocated. Until it commits, their location on the disk is unused.
     pub(super) allocated: BTreeSet<BlockAddr>,
     pub(super) pending: PendingChanges,
-    /// The statfs counters or a receipt have changed, so this transaction logs the node's `statfs_change` file.
+    /// The statfs counters have changed, so this transaction logs the node's `statfs_change` file.
     pub(super) has_statfs_change: bool,
 }
 

@@ -7,10 +7,10 @@ use super::encode;
 use super::flush::HeaderReason;
 use super::log::{Journal, SLACK_BLOCKS, State};
 use super::owner::{Owner, OwnerKind};
+use super::pending::owner_of;
 use crate::alloc::rgrps::{BitRun, Rgrps};
 use crate::error::FsError;
 use crate::format::log::{StatfsDelta, Writer};
-use crate::format::receipt::Receipt;
 use crate::format::rgrp::BlockState;
 use crate::types::BlockAddr;
 
@@ -21,20 +21,9 @@ impl Journal {
     /// # Errors
     /// `Withdrawn`; device errors while freeing log space; `Corrupt` if the bitmaps contradict the change, which
     /// withdraws the node.
-    pub(crate) async fn commit(&self, change: Change) -> Result<u64, FsError> {
-        self.commit_with_receipt(change, None).await
-    }
-
-    /// As [`Journal::commit`]. The receipt becomes durable together with the change and all of its data.
-    pub(crate) async fn commit_with_receipt(
-        &self,
-        mut change: Change,
-        receipt: Option<Receipt>,
-    ) -> Result<u64, FsError> {
-        if receipt.is_some() {
+    pub(crate) async fn commit(&self, mut change: Change) -> Result<u64, FsError> {
+        if change.receipt.is_some() {
             change.data.iter_mut().for_each(|block| block.ordered = true);
-            // A demotion must not write the change in place, without the receipt.
-            change.inodes.push(self.statfs_change);
         }
         if self.is_cache_half_dirty() {
             Box::pin(self.write_back_all()).await?;
@@ -42,24 +31,24 @@ impl Journal {
         if let Some(ticket) = self.take_ticket(&change) {
             Box::pin(self.wait_for_ticket(ticket)).await?;
         }
-        if let Some(number) = self.try_apply(&mut change, receipt, false)? {
+        if let Some(number) = self.try_apply(&mut change, false)? {
             return Ok(number);
         }
-        Box::pin(self.apply_when_space_is_free(change, receipt)).await
+        Box::pin(self.apply_when_space_is_free(change)).await
     }
 
     /// Commits the running transaction, and then frees the log batch by batch, until `change` fits. The queue keeps
     /// other operations from filling the log meanwhile.
-    async fn apply_when_space_is_free(&self, mut change: Change, receipt: Option<Receipt>) -> Result<u64, FsError> {
+    async fn apply_when_space_is_free(&self, mut change: Change) -> Result<u64, FsError> {
         let _waiter = SpaceWaiter::enqueue(self);
         let _guard = self.space_queue.lock().await;
-        if let Some(number) = self.try_apply(&mut change, receipt, true)? {
+        if let Some(number) = self.try_apply(&mut change, true)? {
             return Ok(number);
         }
         self.flush_running(false).await?;
         let mut is_empty = false;
         loop {
-            if let Some(number) = self.try_apply(&mut change, receipt, true)? {
+            if let Some(number) = self.try_apply(&mut change, true)? {
                 return Ok(number);
             }
             if is_empty {
@@ -71,12 +60,7 @@ impl Journal {
     }
 
     /// Applies `change` and leaves it empty, if the log has space and this overtakes no operation that waits for space.
-    fn try_apply(
-        &self,
-        change: &mut Change,
-        receipt: Option<Receipt>,
-        first_in_queue: bool,
-    ) -> Result<Option<u64>, FsError> {
+    fn try_apply(&self, change: &mut Change, first_in_queue: bool) -> Result<Option<u64>, FsError> {
         self.disk.health.check()?;
         let mut state = self.state.lock();
         if (state.queued > 0 && !first_in_queue) || !self.has_space(&state, change) {
@@ -84,10 +68,6 @@ impl Journal {
         }
         let change = std::mem::take(change);
         let number = self.apply(&mut state, change).inspect_err(|error| self.disk.health.withdraw(error))?;
-        if let Some(receipt) = receipt {
-            self.cache.change(self.statfs_change.addr(), false, |block| receipt.write_to(block));
-            state.running.has_statfs_change = true;
-        }
         if state.is_writeback_due() || self.is_commit_due(&state) {
             self.pressure.notify_one();
         }
@@ -113,7 +93,7 @@ impl Journal {
     /// An upper bound of [`Journal::blocks_needed`] that looks nothing up.
     fn blocks_needed_at_most(&self, State { running, .. }: &State, change: &Change) -> usize {
         let bitmaps: usize = change.bits.iter().map(|run| self.rgrps.blocks_of_run(run).count()).sum();
-        let new = change.blocks.len() + bitmaps + change.quota.len() + change.trimmed.len() + 1;
+        let new = change.blocks.len() + bitmaps + change.quota.len() + change.trimmed.len() + 2;
         let metadata = running.blocks.len() - running.jdata_count + new;
         let jdata = running.jdata_count + change.blocks.len();
         let revokes = running.revokes.len() + change.revokes.len();
@@ -143,7 +123,8 @@ impl Journal {
         let blocks_new = change.blocks.keys().filter(fresh).count()
             + rgrp_blocks.iter().filter(fresh).count()
             + slot_blocks.iter().filter(fresh).count()
-            + change.trimmed.len();
+            + change.trimmed.len()
+            + usize::from(change.receipt.is_some());
         let jdata = state.running.jdata_count + jdata_new;
         // One more for the node's statfs_change file.
         let metadata = state.running.blocks.len() + blocks_new + 1 - jdata;
@@ -188,6 +169,11 @@ impl Journal {
                 self.cache.pin(slot.addr);
             }
             self.cache.change(slot.addr, false, |block| slot.apply_to(block));
+        }
+        if let Some(receipt) = change.receipt {
+            let file = self.receipt_file(receipt.id).ok_or(FsError::Bug("a receipt has no slot"))?;
+            let fresh = state.running.insert(file.addr(), owner_of(file), LogClass::Metadata);
+            self.cache.change(file.addr(), fresh, |block| receipt.write_to(block));
         }
         for addr in change.revokes {
             if state.running.remove(addr) {

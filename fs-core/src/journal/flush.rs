@@ -266,7 +266,7 @@ impl Journal {
 
     /// Brings the node's statfs_change file up to date, as part of the running transaction.
     fn log_statfs_change(&self, state: &mut State) {
-        let addr = self.statfs_change.addr();
+        let addr = self.files.statfs_change.addr();
         let bytes = system_files::RawStatfs::new(state.local_statfs);
         let owner = Owner::new(OwnerKind::INODE, addr);
         let fresh = state.running.insert(addr, owner, LogClass::Metadata);
@@ -342,8 +342,8 @@ impl Journal {
             addr: addr.0,
             time: self.env.now(),
             jinode: self.map.inode().get(),
-            statfs_addr: self.statfs_change.get(),
-            quota_addr: self.quota_change.get(),
+            statfs_addr: self.files.statfs_change.get(),
+            quota_addr: self.files.quota_change.get(),
             local: sealed.local,
             writer: *self.writer.lock(),
         };

@@ -169,8 +169,7 @@ pub struct Journal {
     pub(super) writer: Mutex<Writer>,
     /// Whether peers may request this node's glocks.
     pub(super) is_shared: bool,
-    pub(super) statfs_change: InodeNo,
-    pub(super) quota_change: InodeNo,
+    pub(super) files: NodeFiles,
     pub(super) state: Mutex<State>,
     pub(super) flushing: tokio::sync::Mutex<()>,
     /// Held exclusively by a checkpoint, and shared by the demotions that write one dinode in place.
@@ -206,11 +205,13 @@ pub struct Journal {
     pub(crate) entry_changes: EntryChanges,
 }
 
-/// The per-node system files that log headers refer to.
+/// The per-node system files that log headers refer to, or that have receipts.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct NodeFiles {
     /// The node's statfs_change dinode; it is pinned in the cache.
     pub statfs_change: InodeNo,
+    /// The node's inum_range dinode, which is pinned too.
+    pub inum_range: InodeNo,
     /// The node's quota_change dinode.
     pub quota_change: InodeNo,
 }
@@ -249,8 +250,7 @@ impl Journal {
             map,
             writer: Mutex::new(start.writer),
             is_shared: start.writer != Writer::SINGLE_NODE,
-            statfs_change: files.statfs_change,
-            quota_change: files.quota_change,
+            files,
             state: Mutex::new(state),
             flushing: tokio::sync::Mutex::new(()),
             checkpointing: tokio::sync::RwLock::new(()),

@@ -106,12 +106,13 @@ impl PendingChanges {
 
 /// The entry for a change that logs nothing but the timestamps, the growth or the stuffed data of one dinode.
 fn dinode_only(change: &Change, cache: &Cache) -> Option<(Owner, PendingChange)> {
-    let Change { blocks, bits, revokes, freed_data, data: _, trimmed, delta, quota, inodes } = change;
+    let Change { blocks, bits, revokes, freed_data, data: _, trimmed, delta, quota, inodes, receipt } = change;
     let ino = *inodes.first()?;
     let block = blocks.get(&ino.addr()).filter(|block| blocks.len() == 1 && block.owner == owner_of(ino))?;
+    // A demotion must not write a peer's change in place, without its receipt.
     let is_isolated = inodes.iter().all(|other| *other == ino)
         && (bits.is_empty() && revokes.is_empty() && freed_data.is_empty() && trimmed.is_empty() && quota.is_empty())
-        && *delta == StatfsDelta::default();
+        && (*delta == StatfsDelta::default() && receipt.is_none());
     let old = cache.get(ino.addr()).filter(|_| is_isolated)?;
     let (before, old_payload) = RawDinode::read_from_prefix(&old).ok()?;
     let (after, new_payload) = RawDinode::read_from_prefix(&block.image).ok()?;

@@ -5,7 +5,7 @@ use std::time::Duration;
 use super::log::Journal;
 use super::pending::owner_of;
 use crate::error::FsError;
-use crate::format::receipt::{CallId, Finding};
+use crate::format::receipt::{CallId, Finding, ReceiptFile};
 use crate::types::InodeNo;
 
 impl Journal {
@@ -19,9 +19,17 @@ impl Journal {
         self.state.lock().last_content_change(None)
     }
 
+    /// The file with the slot of `id`, if that exists.
+    pub(super) fn receipt_file(&self, id: CallId) -> Option<InodeNo> {
+        id.file(self.block_size()).map(|file| match file {
+            ReceiptFile::StatfsChange => self.files.statfs_change,
+            ReceiptFile::InumRange => self.files.inum_range,
+        })
+    }
+
     /// Looks for the receipt of a change in this journal. Also returns a transaction that includes the result.
     pub(crate) fn receipt(&self, id: CallId) -> Option<(Finding, u64)> {
-        let finding = id.find_in(&self.cache.get(self.statfs_change.addr())?);
+        let finding = id.find_in(&self.cache.get(self.receipt_file(id)?.addr())?);
         Some((finding, self.state.lock().running.number))
     }
 

@@ -46,6 +46,7 @@ pub(super) struct SystemInodes {
     pub(super) quota: Option<InodeNo>,
     /// The files of this node's journal.
     pub(super) statfs_change: InodeNo,
+    pub(super) inum_range: InodeNo,
     pub(super) quota_change: InodeNo,
 }
 
@@ -66,6 +67,8 @@ impl SystemInodes {
         }
         let own_quota = format!("quota_change{own}");
         let quota_change = named_system_file(cache, &per_node, own_quota.as_bytes(), "quota_change").await?.ino;
+        let inum_range =
+            named_system_file(cache, &per_node, format!("inum_range{own}").as_bytes(), "inum_range").await?.ino;
         let statfs_change =
             *statfs_changes.get(own).ok_or(FsError::Bug("this node's journal number is out of range"))?;
         // The quota file must be a system file, exempt from accounting. Otherwise it would change its own records
@@ -91,6 +94,7 @@ impl SystemInodes {
             statfs_changes,
             quota,
             statfs_change,
+            inum_range,
             quota_change,
         })
     }

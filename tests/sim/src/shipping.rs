@@ -36,19 +36,31 @@ fn play<F: Future<Output = Verdict> + Send>(
     fencing: Fencing,
     script: impl FnOnce(Pair) -> F + Send + 'static,
 ) -> Option<String> {
+    play_with(fencing, false, script)
+}
+
+/// `is_late`: the requester has the first journal whose receipts are in the second file.
+fn play_with<F: Future<Output = Verdict> + Send>(
+    fencing: Fencing,
+    is_late: bool,
+    script: impl FnOnce(Pair) -> F + Send + 'static,
+) -> Option<String> {
     let mut rng = Rng::new(1);
     let plan = Plan {
         scenario: Scenario::Mixed,
-        machines: 3,
+        machines: if is_late { 4 } else { 3 },
         fencing,
-        has_small_blocks: false,
+        has_small_blocks: is_late,
         dead_after_ms: 1000,
         disk_latency_max: MS,
         ..Plan::new(&mut rng)
     };
     let sim = Simulation::of(plan, rng);
     Arc::clone(&sim).play(async move {
-        let (server, requester) = (Node::mount(&sim, 0).await, Node::mount(&sim, 1).await);
+        let server = Node::mount(&sim, 0).await;
+        // With blocks of 1 KiB, the first file has the slots of three nodes.
+        let _others = if is_late { vec![Node::mount(&sim, 2).await, Node::mount(&sim, 3).await] } else { Vec::new() };
+        let requester = Node::mount(&sim, 1).await;
         [&server, &requester].iter().for_each(|node| node.process.check_invariants_of(&node.fs));
         script(Pair { sim, server, requester }).await.map_err(str::to_owned)
     })
@@ -141,6 +153,21 @@ pub fn fault_during_a_change(failure: Failure, delay: Micros) -> Option<String> 
         require(*fs.read(file, 0, 10).await.unwrap() == *b"ab", "the append has not taken effect once")?;
         require(fs.lookup(dir, b"created").await.is_ok_and(|it| it.ino == created.unwrap().ino), "a file is lost")?;
         require(fs.lookup(dir, b"new").await.is_ok() && fs.lookup(dir, b"old").await.is_err(), "a rename is lost")
+    })
+}
+
+/// The server fails `delay` microseconds into an append whose receipt is in the second file.
+#[must_use]
+pub fn crash_during_a_late_nodes_change(delay: Micros) -> Option<String> {
+    play_with(Fencing::Reservation, true, async move |pair| {
+        require(pair.try_shipping(pair.append(b"a", ROOT)).await.1, "nothing is shipped")?;
+        let crash = async {
+            pair.sim.sleep(delay).await;
+            inject(&pair.sim, Fault::Kill, 0, 0);
+        };
+        let (appended, ()) = tokio::join!(biased; pair.append(b"b", ROOT), crash);
+        let content = pair.requester.fs.read(pair.requester.file, 0, 10).await.unwrap();
+        require(appended.is_ok() && *content == *b"ab", "the append has not taken effect once")
     })
 }
 

@@ -53,6 +53,14 @@ fn a_change_takes_effect_once_whenever_a_node_fails() {
 }
 
 #[test]
+fn a_node_beyond_the_first_file_of_receipts_ships_each_change_once() {
+    let violation = || (0..6000).step_by(300).find_map(shipping::crash_during_a_late_nodes_change);
+    assert_eq!(violation(), None);
+    mutant::enable("ReceiptIgnored");
+    assert_eq!(violation().unwrap(), "the append has not taken effect once");
+}
+
+#[test]
 fn the_replacement_of_a_directory_is_seen_only_after_its_commit() {
     let violation = || delays().take(8).find_map(shipping::crash_after_a_replacement_was_seen);
     assert_eq!(violation(), None);

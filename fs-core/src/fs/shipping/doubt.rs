@@ -10,7 +10,7 @@ use super::wire::{Reply, Request, id_from, id_numbers};
 use crate::disk::blocks::Blocks;
 use crate::error::FsError;
 use crate::format::meta::BlockKind;
-use crate::format::receipt::{CallId, Finding, Outcome};
+use crate::format::receipt::{CallId, Finding, Outcome, ReceiptFile};
 use crate::fs::Fs;
 use crate::glock::calls::CallWords;
 use crate::glock::interrupt::{unless_interrupted, with_call_record};
@@ -94,6 +94,11 @@ impl Fs {
         if let Some(session) = unless_interrupted(channel.holder(name)).await? {
             return Ok(match self.ask(session, name, &Request::Receipt { jid, id }).await? {
                 Reply::Done(outcome) => Some(Finding::Applied(outcome)),
+                // A node of 0.5.0 does not look into the second file. If it has taken the journal over, the receipt is
+                // on the disk.
+                Reply::NotFound if id.file(self.volume.block_size()) == Some(ReceiptFile::InumRange) => {
+                    Some(self.receipt_on_disk(jid, id).await?)
+                }
                 Reply::NotFound => Some(Finding::Absent),
                 Reply::Exists => Some(Finding::Reused),
                 _ => None,
@@ -104,9 +109,14 @@ impl Fs {
         if !glocks.is_journal_free(jid).await? && !mutant!(ReceiptReadBeforeReplay) {
             return Ok(None);
         }
-        let files = jindex::node_files(&self.volume, "statfs_change").await?;
+        self.receipt_on_disk(jid, id).await.map(Some)
+    }
+
+    async fn receipt_on_disk(&self, jid: u32, id: CallId) -> Result<Finding, FsError> {
+        let Some(file) = id.file(self.volume.block_size()) else { return Ok(Finding::Absent) };
+        let files = jindex::node_files(&self.volume, file.prefix()).await?;
         let (_, file) = files.get(jid as usize).ok_or(FsError::Bug("a peer has named an unknown journal"))?;
         let on_disk = self.volume.cache.since(self.volume.cache.grant_counter().next());
-        Ok(Some(id.find_in(&on_disk.meta(file.addr(), BlockKind::DINODE).await?)))
+        Ok(id.find_in(&on_disk.meta(file.addr(), BlockKind::DINODE).await?))
     }
 }

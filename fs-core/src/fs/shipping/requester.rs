@@ -7,7 +7,7 @@ use super::doubt::{call_words, inherited_call};
 use super::wire::{Change, Query, Reply, Request};
 use super::{SlotGuard, node_id, semantics_of};
 use crate::error::FsError;
-use crate::format::receipt::{CallId, Finding, Outcome};
+use crate::format::receipt::{CallId, Finding, Outcome, slots_of};
 use crate::fs::Fs;
 use crate::glock::calls::{Delivery, Session};
 use crate::glock::interrupt::{InterruptibleSteps, set_uninterruptible, unless_interrupted, with_call_record};
@@ -19,8 +19,6 @@ use crate::types::{Attr, Caller, InodeNo};
 
 /// The most offers and calls with which an operation follows a glock that moves. It then requests the glock.
 const ATTEMPTS_MAX: usize = 6;
-/// The receipt slots of each journal's node, and so the most changes that it has in flight.
-const SLOTS_PER_NODE: usize = 8;
 
 /// A shipped change that has taken effect.
 pub(super) struct Shipped<'a> {
@@ -216,8 +214,8 @@ impl Fs {
 
     /// The server refuses a slot that its block size does not provide.
     fn claim_slot(&self) -> Option<SlotGuard<'_>> {
-        let first = self.volume.journal.jid() as usize * SLOTS_PER_NODE;
-        (first..first + SLOTS_PER_NODE).find_map(|slot| self.shipping.requested.claim(slot))
+        slots_of(self.volume.journal.jid(), self.volume.block_size())
+            .find_map(|slot| self.shipping.requested.claim(slot))
     }
 
     async fn send_change(

@@ -242,8 +242,8 @@ impl Fs {
         caller: Caller,
     ) -> Reply {
         let volume = &self.volume;
-        let slot = id.fits(volume.block_size()).then(|| self.shipping.served.claim(id.slot));
-        let Some(_slot) = slot.flatten() else { return refuse("its receipt slot is in use or invalid") };
+        let slot = id.file(volume.block_size()).and_then(|_| self.shipping.served.claim(id.slot));
+        let Some(_slot) = slot else { return refuse("its receipt slot is in use or invalid") };
         tracing::debug!(inode = %ino, call = %change, node = %node_id(id.requester()), "serving");
         let served = Arc::new(ServedChange {
             call: Arc::clone(call),
