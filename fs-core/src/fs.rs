@@ -4,7 +4,6 @@
 //! with the freeze barrier, retries and the lease check. Each submodule has the methods for one subject.
 
 use std::pin::Pin;
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use tokio::sync::watch;
@@ -88,8 +87,7 @@ impl Fs {
 
     /// Makes operations apply the permission rules that depend on `credentials`. Only the first call has an effect.
     pub fn check_credentials(&self, credentials: Box<dyn crate::types::credentials::CallerCredentials>) {
-        let credentials = Arc::clone(self.volume.credentials.get_or_init(|| credentials.into()));
-        self.volume.glocks.paces.current_thread.set(Box::new(move || credentials.thread())).ok();
+        self.volume.credentials.get_or_init(|| credentials.into());
     }
 
     /// How often a change of content has cleared a setuid or setgid bit, on any inode. A host that caches modes checks

@@ -68,6 +68,11 @@ pub trait Service:
         false
     }
 
+    /// Called when a request of `thread` begins. The transport keeps the result until the request has ended.
+    fn begin_request(&self, _thread: u32) -> Option<fs_core::glock::RunningRequest> {
+        None
+    }
+
     /// Whether an operation may wait for peers, or for this node's lease. If so, a fatal signal interrupts such waits.
     fn may_wait(&self) -> bool {
         self.has_locks()

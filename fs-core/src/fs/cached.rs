@@ -32,6 +32,17 @@ impl Fs {
         self.volume.glocks.announce_change(Name::inode(ino));
     }
 
+    /// Whether a peer is just taking the inode's glock.
+    #[must_use]
+    pub fn is_turn_ending(&self, ino: InodeNo) -> bool {
+        self.volume.glocks.is_turn_ending(Name::inode(ino))
+    }
+
+    /// Announces that a writable mapping has had a page fault in that time, so that the node's next turn is longer.
+    pub fn announce_fault(&self, ino: InodeNo) {
+        self.volume.glocks.note_fault(Name::inode(ino));
+    }
+
     /// Announces that a peer has got a file lock of the inode from this node, and so is about to request its glock.
     pub fn expect_request(&self, ino: InodeNo) -> BoxFuture<'_, ()> {
         Box::pin(async move {

@@ -10,6 +10,8 @@
 //! * Deferring a demotion costs *credit*, and work during the deferral restores all credit. A demotion that collides
 //!   with a local operation earns a fraction of one deferral. Nodes that strictly alternate never collide, and so never
 //!   wait.
+//! * Stores to a mapping are invisible. A page fault during a demotion shows that a program is using its mapping
+//!   without waiting for a peer, so the node counts all of its next turn as work.
 //!
 //! A turn begins with a request for the mode that the previous turns ended up needing. If a read thus gets the glock
 //! exclusively (an *early upgrade*), the expected change has one pause in which to begin.
@@ -24,9 +26,10 @@ use parking_lot::Mutex;
 
 use super::deferred::DirectUse;
 use super::service::{Kind, Mode, Name};
+use super::trials::TurnResult;
 use super::{Glock, GlockGuard, Glocks};
 
-/// The run of a busy thread or turn. It exceeds the changes that one request to a mail or web server makes.
+/// The fewest changes of a busy turn. It exceeds the changes that one request to a mail or web server makes.
 pub(super) const BUSY_CHANGES: u8 = 16;
 /// Bounds each table of contended objects. A full table drops entries, and those that are still contended return soon.
 pub(super) const CONTENDED_MAX: usize = 4096;
@@ -57,6 +60,10 @@ struct HoldTurn {
     /// turn as the writer did.
     waited: Duration,
     offsets: HashSet<u64>,
+    /// A page fault has arrived during the demotion before this turn.
+    follows_fault: bool,
+    /// A peer has waited, and the node has worked until the turn was over.
+    was_used_up: bool,
 }
 
 #[derive(Debug, Default)]
@@ -87,6 +94,10 @@ struct HoldHistory {
     direct: DirectUse,
     /// The node has executed a peer's change since the last demotion.
     has_served: bool,
+    /// The hold time is over, and the demotion has not ended.
+    is_ending: bool,
+    /// A page fault has arrived in that time.
+    has_faulted: bool,
     /// The number of live [`TurnExtension`]s.
     extensions: u32,
 }
@@ -142,7 +153,10 @@ impl HoldPolicy {
     pub(super) fn begin_turn(&self, name: Name, mode: Mode, requested_at: Duration, now: Duration) -> bool {
         let waited = if mode == Mode::Shared { now.saturating_sub(requested_at) } else { Duration::ZERO };
         let begin = |history: &mut HoldHistory| {
-            history.turn = Some(HoldTurn { began: now, waited, offsets: HashSet::new() });
+            let follows_fault = std::mem::take(&mut history.has_faulted);
+            history.turn =
+                Some(HoldTurn { began: now, waited, offsets: HashSet::new(), follows_fault, was_used_up: false });
+            history.is_ending = false;
             history.is_change_announced = false;
         };
         self.update(name, begin).is_some()
@@ -189,6 +203,14 @@ impl HoldPolicy {
                 has_served: history.has_served,
             })
         })?
+    }
+
+    /// The time until which the current turn counts as using a mapping.
+    fn mapped_until(&self, name: Name) -> Option<Duration> {
+        let until = |history: &mut HoldHistory| {
+            Some(history.turn.as_ref().filter(|turn| turn.follows_fault)?.began + history.turn_length())
+        };
+        self.update(name, until)?
     }
 
     /// Records a demote request. Returns whether the node has the credit to defer it.
@@ -248,12 +270,24 @@ impl GlockGuard<'_> {
         (state.granted == Mode::Exclusive && state.has_turn && state.changes > 0).then_some(state.worked_at)
     }
 
-    /// Whether the node's programs have together been a busy writer in that turn.
-    pub(crate) fn has_had_busy_turn(&self, write_latency: Duration) -> bool {
-        let began = self.glocks.hold_policy.update(self.name(), |history| history.turn.as_ref().map(|turn| turn.began));
-        let length = self.glocks.contention().now().saturating_sub(began.flatten().unwrap_or_default());
+    /// The result of that turn.
+    pub(crate) fn turn_result(&self, write_latency: Duration) -> TurnResult {
+        let turn = |it: &mut HoldHistory| it.turn.as_ref().map(|turn| (turn.began, turn.was_used_up, it.has_served));
+        let (began, was_used_up, has_served) =
+            self.glocks.hold_policy.update(self.name(), turn).flatten().unwrap_or_default();
+        let length = self.glocks.contention().now().saturating_sub(began);
         let changes = self.glock.state.lock().changes;
-        changes >= BUSY_CHANGES.into() && length <= write_latency.max(MOMENT).saturating_mul(changes)
+        // A node without pauses would ship slower too, so half the rate is enough for it.
+        let time_per_change = write_latency.max(MOMENT) * if was_used_up { 2 } else { 1 };
+        if changes >= BUSY_CHANGES.into() && length <= time_per_change.saturating_mul(changes) {
+            TurnResult::Busy
+        } else if changes >= BUSY_CHANGES.into() && has_served {
+            TurnResult::Serving
+        } else if was_used_up {
+            TurnResult::Slow
+        } else {
+            TurnResult::Idle
+        }
     }
 
     /// Ends the turn, after a demotion that has taken `cost`.
@@ -265,7 +299,7 @@ impl GlockGuard<'_> {
         let now = self.glocks.contention().now();
         let HoldHistories { by_name, latest_cost } = &mut *self.glocks.hold_policy.0.lock();
         let Some(history) = by_name.get_mut(&self.name()) else { return };
-        (history.turn, history.has_served) = (None, false);
+        (history.turn, history.has_served, history.is_ending) = (None, false, false);
         if has_waiters || history.was_in_use {
             history.credit = Some(history.credit.map_or(CREDIT_MAX, |credit| CREDIT_MAX.min(credit + 1)));
         }
@@ -360,6 +394,25 @@ impl Glocks {
         Some(TurnExtension { policy: &self.hold_policy, name })
     }
 
+    /// Lets the next turn of `name` show what turns can achieve: it has all credit, and begins with an early upgrade.
+    pub(crate) fn prepare_trial(&self, name: Name) {
+        tracing::debug!(lock = %name, reason = "the node's calls leave no gaps", "trying turns");
+        let now = self.contention().now();
+        self.hold_policy.update(name, |history| {
+            (history.credit, history.upgrades, history.demoted_at) = (Some(CREDIT_MAX), UPGRADES_MIN, now);
+        });
+    }
+
+    /// Whether the hold time of `name` is over, and its demotion in progress.
+    pub(crate) fn is_turn_ending(&self, name: Name) -> bool {
+        self.hold_policy.update(name, |history| history.is_ending) == Some(true)
+    }
+
+    /// Records a page fault of a writable mapping in that time.
+    pub(crate) fn note_fault(&self, name: Name) {
+        self.hold_policy.update(name, |history| history.has_faulted = true);
+    }
+
     /// Makes the next read of `name` an early upgrade, unless the last one was in vain.
     pub(crate) fn announce_change(&self, name: Name) {
         let (is_held, now) = (self.has(name, Mode::Shared), self.contention().now());
@@ -411,6 +464,12 @@ impl Glocks {
         let first = glock.as_deref().map(GlockUsage::of).unwrap_or_default();
         let has_credit = self.hold_policy.record_demote_request(name, first.has_holders);
         let Some(glock) = glock else { return };
+        if let Some(left) = self.hold_policy.mapped_until(name).and_then(|end| end.checked_sub(self.contention().now()))
+        {
+            let reason = "a mapping is in use";
+            tracing::debug!(lock = %name, turn_ms = left.as_millis(), reason, "keeping a glock");
+            sleep(left).await;
+        }
         let requested_at = self.contention().now();
         let mut now = requested_at;
         let mut slept = None;
@@ -458,6 +517,12 @@ impl Glocks {
             }
             extensions += u32::from(turn.is_extended);
         };
+        self.hold_policy.update(name, |history| {
+            history.is_ending = true;
+            if let Some(turn) = &mut history.turn {
+                turn.was_used_up |= end == HoldEnd::TurnOver && slept.is_some();
+            }
+        });
         let kept = now.saturating_sub(requested_at);
         tracing::debug!(lock = %name, kept_us = kept.as_micros(), reason = end.reason(), "hold time ends");
         // One read and one change are not enough: a program may do those, and then wait for its peer.

@@ -31,10 +31,10 @@
 pub mod calls;
 mod deferred;
 pub(crate) mod delegations;
+mod gaps;
 mod hold;
 pub mod interrupt;
 mod invariants;
-mod pace;
 pub(crate) mod payload;
 mod peer_access;
 mod queue;
@@ -44,6 +44,7 @@ pub(crate) mod served;
 pub mod service;
 #[cfg(test)]
 mod tests;
+mod trials;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -61,6 +62,7 @@ use crate::types::InodeNo;
 use crate::types::fast::{HashMap, make_room, shrink};
 use crate::watch::Watches;
 pub(crate) use deferred::PendingTimestamp;
+pub use gaps::RunningRequest;
 use hold::HoldPolicy;
 pub(crate) use peer_access::PageFreezeGuard;
 use queue::GlockState;
@@ -83,7 +85,7 @@ pub struct Glocks {
     demote_queue: Arc<DemoteQueue>,
     hold_policy: HoldPolicy,
     pub(crate) routes: Routes,
-    pub(crate) paces: pace::Paces,
+    gaps: gaps::Gaps,
     delegations: delegations::Delegations,
     pub(crate) watches: Watches,
     served_commits: served::ServedCommits,
@@ -130,7 +132,7 @@ impl Glocks {
             demote_queue,
             hold_policy: HoldPolicy::default(),
             routes: Routes::default(),
-            paces: pace::Paces::default(),
+            gaps: gaps::Gaps::default(),
             delegations: delegations::Delegations::default(),
             watches: Watches::default(),
             served_commits: served::ServedCommits::default(),
@@ -348,8 +350,6 @@ impl Glocks {
             None => Ok(GlockGuard::new(self, glock, mode)),
             Some(wait) => {
                 tracing::debug!(lock = %glock.name, %mode, reason = glock.state.lock().obstacle(), "holder waits");
-                // Another local holder may be waiting for the grant, or be demoting it.
-                let _wait = self.begin_wait(glock.name);
                 interrupt::unless_interrupted(
                     QueuedHolder { glocks: self, glock, mode, is_admitted: false, wait }.wait_until_admitted(),
                 )
@@ -381,7 +381,6 @@ impl Glocks {
             return Ok(Some(guard));
         }
         let glock = Arc::clone(&guard.glock);
-        let _wait = self.begin_wait(glock.name);
         let _request_guard = if waits {
             interrupt::unless_interrupted(glock.request_mutex.lock()).await?
         } else {

@@ -88,7 +88,6 @@ impl Glocks {
     /// As [`Glocks::glimpse`], even if this node is likely to change the inode next.
     pub(crate) async fn glimpse_anyway(&self, name: Name) -> Result<Option<Arc<[u8]>>, FsError> {
         tracing::debug!(lock = %name, "glimpsing");
-        let _wait = self.begin_wait(name);
         interrupt::unless_interrupted(self.service.glimpse(name)).await
     }
 

@@ -1,7 +1,8 @@
 //! Decides whether this node ships its operations on an inode to the holder of the glock, or takes the glock.
 //!
-//! The rule: **a node that has lost a glock after a turn with changes ships, unless one of its writers is
-//! [busy](super::pace).** It ships reads only in proportion to its changes, because a shared grant would let it cache.
+//! The rule: **a node that has lost a glock after a turn with changes ships, unless its turns are
+//! [busy or on trial](super::trials).** It ships reads only in proportion to its changes, because a shared grant would
+//! let it cache.
 
 use std::time::Duration;
 
@@ -9,6 +10,7 @@ use parking_lot::Mutex;
 
 use super::calls::Session;
 use super::hold::{CONTENDED_FOR, CONTENDED_MAX};
+use super::trials::{Trials, TurnResult};
 use crate::types::InodeNo;
 use crate::types::bounded::BoundedMap;
 
@@ -43,9 +45,7 @@ struct Route {
     /// A limit exists only for a file that a shipped create has made.
     changes_left: Option<u32>,
     reads_left: u32,
-    /// A busy writer has changed the inode since the last turn ended, and before that. One turn may be cut short.
-    is_busy: bool,
-    was_busy: bool,
+    trials: Trials,
     /// The holder has refused a call.
     avoided_until: Duration,
     server: Option<Server>,
@@ -57,8 +57,7 @@ impl Route {
             changed_at,
             changes_left: None,
             reads_left: READS_PER_CHANGE,
-            is_busy: false,
-            was_busy: false,
+            trials: Trials::new(),
             avoided_until: Duration::ZERO,
             server: None,
         }
@@ -75,7 +74,7 @@ impl Route {
             Access::Change if self.changes_left == Some(0) => Err("the new file is large"),
             _ if mutant!(EagerShipping) => Ok(()),
             _ if !self.is_recent(now) => Err("no recent change"),
-            _ if self.is_busy || self.was_busy => Err("a writer is busy"),
+            _ if self.trials.takes_turns() => Err("turns are busy or on trial"),
             _ if now < self.avoided_until => Err("a call was refused"),
             _ => Ok(()),
         }
@@ -108,19 +107,18 @@ impl Routes {
     }
 
     /// Records a turn whose demotion has just ended, and whose last change was at `changed_at`.
-    pub(crate) fn note_turn(&self, ino: InodeNo, changed_at: Duration, was_busy: bool) {
-        tracing::debug!(inode = %ino, was_busy, "turn ended");
+    pub(crate) fn note_turn(&self, ino: InodeNo, changed_at: Duration, result: TurnResult) {
+        tracing::debug!(inode = %ino, was_busy = result == TurnResult::Busy, "turn ended");
         let mut routes = self.0.lock();
-        let new = Route { was_busy, ..Route::new(changed_at) };
+        let new = Route::new(changed_at);
         // The last server is the best guess for the next one, and certain if only two nodes contend.
-        let route = match routes.get(ino).filter(|route| route.is_recent(changed_at)) {
-            Some(&Route { is_busy, avoided_until, server, .. }) => {
-                Route { was_busy: was_busy || is_busy, avoided_until, server, ..new }
-            }
+        let mut route = match routes.get(ino).filter(|route| route.is_recent(changed_at)) {
+            Some(&Route { trials, avoided_until, server, .. }) => Route { trials, avoided_until, server, ..new },
             // One turn may be a single change of a directory that all nodes read. Shipped reads would leave its glock
             // with one node, whose failure would then block the others.
             None => Route { reads_left: if mutant!(EagerShipping) { READS_PER_CHANGE } else { 0 }, ..new },
         };
+        route.trials.end_turn(result);
         routes.insert(ino, route);
     }
 
@@ -161,9 +159,14 @@ impl Routes {
         Ok(())
     }
 
-    /// Makes the node take turns, because a busy writer changes `ino`.
-    pub(crate) fn note_busy(&self, ino: InodeNo) {
-        self.update(ino, |route| route.is_busy = true);
+    /// Records that `server` has executed a change of `ino` for this node, successfully or not. Returns whether a
+    /// trial begins.
+    pub(crate) fn note_shipped(&self, ino: InodeNo, server: Server, gap: Duration, write_latency: Duration) -> bool {
+        let count = |route: &mut Route| {
+            route.server = Some(server);
+            route.trials.count_change(gap, write_latency)
+        };
+        self.update(ino, count) == Some(true)
     }
 
     /// Makes the node take the glock for a while, because the holder has refused a call.
@@ -189,7 +192,7 @@ mod tests {
 
     fn after_turn() -> Routes {
         let routes = Routes::default();
-        routes.note_turn(INO, SECOND, false);
+        routes.note_turn(INO, SECOND, TurnResult::Idle);
         routes
     }
 
@@ -206,21 +209,15 @@ mod tests {
     }
 
     #[test]
-    fn a_node_takes_turns_until_one_has_had_no_busy_writer() {
-        let routes = after_turn();
-        routes.note_busy(INO);
-        for expected in [0, 0, 1000] {
-            assert_eq!(admitted(&routes, Access::Change, 1), expected);
-            routes.note_turn(INO, SECOND, false);
-        }
-    }
-
-    #[test]
-    fn a_busy_turn_is_followed_by_another() {
-        let routes = Routes::default();
-        for (was_busy, expected) in [(true, 0), (true, 0), (false, 1000)] {
-            routes.note_turn(INO, SECOND, was_busy);
-            assert_eq!(admitted(&routes, Access::Change, 1), expected);
+    fn a_node_takes_turns_until_six_in_a_row_are_slow_or_two_idle() {
+        for (result, count) in [(TurnResult::Slow, 6), (TurnResult::Idle, 2)] {
+            let routes = Routes::default();
+            for result in [TurnResult::Busy, result, TurnResult::Busy].into_iter().chain(vec![result; count - 1]) {
+                routes.note_turn(INO, SECOND, result);
+                assert_eq!(admitted(&routes, Access::Change, 1), 0);
+            }
+            routes.note_turn(INO, SECOND, result);
+            assert_eq!(admitted(&routes, Access::Change, 1), 1000);
         }
     }
 
@@ -228,7 +225,7 @@ mod tests {
     fn a_refusal_outlasts_a_turn() {
         let routes = after_turn();
         routes.note_refusal(INO, 2 * SECOND);
-        routes.note_turn(INO, 2 * SECOND, false);
+        routes.note_turn(INO, 2 * SECOND, TurnResult::Idle);
         assert_eq!([2, 3].map(|second| admitted(&routes, Access::Change, second)), [0, 1000]);
     }
 
@@ -236,7 +233,7 @@ mod tests {
     fn a_node_that_mostly_reads_takes_the_glock_for_its_reads() {
         let routes = after_turn();
         assert_eq!(admitted(&routes, Access::Read, 1), 0);
-        routes.note_turn(INO, SECOND, false);
+        routes.note_turn(INO, SECOND, TurnResult::Idle);
         assert_eq!(admitted(&routes, Access::Read, 1), 16);
         assert_eq!(admitted(&routes, Access::Change, 1), 1000);
         assert_eq!(admitted(&routes, Access::Read, 1), 32);

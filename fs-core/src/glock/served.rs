@@ -16,12 +16,14 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use super::calls::IncomingCall;
-use super::pace::RUN_MAX;
 use super::service::{Kind, Mode, Name};
 use super::{GlockGuard, Glocks};
 use crate::error::FsError;
 use crate::format::receipt::{CallId, Outcome};
 use crate::glock::interrupt::unless_interrupted;
+
+/// After this many changes in a row, a peer counts as the only writer. Several writers make shorter runs by chance.
+const ONLY_WRITER_RUN: u8 = 64;
 
 /// A peer's change that this node is executing.
 pub(crate) struct ServedChange {
@@ -103,8 +105,8 @@ impl ServedRun {
     fn extend(&mut self, peer_slot: u32, own_changes: u32) -> bool {
         let key = [peer_slot, own_changes].map(|number| number.to_le_bytes()[0]);
         let length = if key == self.key { self.length + 1 } else { 1 };
-        *self = Self { key, length: length % RUN_MAX };
-        length < RUN_MAX
+        *self = Self { key, length: length % ONLY_WRITER_RUN };
+        length < ONLY_WRITER_RUN
     }
 }
 
@@ -172,7 +174,6 @@ impl Glocks {
             return Ok(());
         }
         tracing::debug!(lock = %guard.name(), reason = "a peer's change is not committed yet", "holder waits");
-        let _wait = self.begin_wait(guard.name());
         let mut progress = self.served_commits.0.subscribe();
         let ended = async move {
             progress.wait_for(|it| it.transaction >= transaction || it.has_failed).await.ok();

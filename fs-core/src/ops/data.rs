@@ -49,7 +49,6 @@ pub(crate) async fn read(
     kind: ReadKind,
     atime: Atime,
 ) -> Result<ReadData, FsError> {
-    let _wait = volume.glocks.begin_wait(Name::inode(ino));
     if kind == ReadKind::Direct
         && volume.glocks.prefers_deferred(ino).await?
         && let Some(data) = Box::pin(deferred::read(volume, ino, offset, len)).await?
@@ -97,7 +96,6 @@ pub(crate) async fn read_pages(
     page_use: PageUse,
 ) -> Result<ReadData, FsError> {
     let name = Name::inode(ino);
-    let _wait = volume.glocks.begin_wait(name);
     let changes = page_use != PageUse::Read;
     let mut guard =
         if changes { volume.glocks.lock_for_node(name).await? } else { volume.glocks.lock(name, Mode::Shared).await? };
@@ -130,7 +128,6 @@ pub(crate) async fn access(volume: &Volume, ino: InodeNo) -> Result<bool, FsErro
     if volume.is_read_only() || volume.access_times.policy(false) == AtimePolicy::Noatime {
         return Ok(false);
     }
-    let _wait = volume.glocks.begin_wait(Name::inode(ino));
     let (guard, dinode) = volume.lock_inode(ino, Mode::Shared).await?;
     drop(guard);
     let is_due = is_access_time_due(volume, &dinode);

@@ -143,7 +143,6 @@ async fn stat(volume: &Volume, ino: InodeNo, always_glimpses: bool) -> Result<In
     // A holder that queued behind a demotion would have to request the glock again, and wait for the peer's minimum
     // hold time.
     let name = Name::inode(ino);
-    let _wait = volume.glocks.begin_wait(name);
     let guard = match volume.glocks.lock_uncommitted_if_granted(name).await? {
         Some(guard) => guard,
         None => match request_with(volume, ino, always_glimpses).await? {

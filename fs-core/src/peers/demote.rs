@@ -207,7 +207,7 @@ async fn write_back_and_demote(
                 drop(volume.glocks.lock(Name::iopen(ino), Mode::Shared).await?);
             }
             if let Some(changed_at) = lock.last_change_of_turn() {
-                volume.glocks.routes.note_turn(ino, changed_at, lock.has_had_busy_turn(volume.journal.write_latency()));
+                volume.glocks.routes.note_turn(ino, changed_at, lock.turn_result(volume.journal.write_latency()));
             }
             lock.end_turn(cost());
             lock.demote_with_payload(keep, payload.as_deref());

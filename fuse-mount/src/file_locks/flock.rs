@@ -247,6 +247,7 @@ impl FileLocks {
             return false;
         };
         owners.node_flock.remove_holder(held);
+        owners.node_flock.note_release(self.clock.now());
         drop(owners);
         self.cache_or_reduce(file, entry)
     }

@@ -5,8 +5,9 @@
 //! asks through [`lock_releases`](super::lock_releases) instead. That query names no file, so it releases all cached
 //! locks.
 //!
-//! For a short *turn* after a grant, an exclusive lock passes from one local process to the next although a peer waits.
-//! The file's glock then stays too, and moving that costs far more than moving this lock.
+//! For a short *turn* after a grant, an exclusive lock passes from one local holder to the next although a peer waits.
+//! The file's glock then stays too, and moving that costs far more than moving this lock. The node also waits a moment
+//! for a process that locks again at once. After each wait in vain, it omits twice as many.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
@@ -24,7 +25,12 @@ use super::{FileLocks, LockedFile, SetLockRequest};
 
 /// With more files than this, the node releases its cached locks.
 const CACHED_MAX: usize = 1024;
-const TURN: Duration = Duration::from_millis(16);
+/// Several times as long as moving the lock and the glock takes on a disk of 1 to 2 ms.
+const TURN: Duration = Duration::from_millis(32);
+/// Waits in vain thus delay 3 % of the transfers.
+const WAITS_OMITTED_MAX: u8 = 31;
+/// How long the node waits for a further request. It is the resolution of timers.
+const MOMENT: Duration = Duration::from_millis(1);
 
 #[derive(Default)]
 pub(super) struct NodeFlock {
@@ -37,6 +43,11 @@ pub(super) struct NodeFlock {
     /// The number of grants so far.
     pub(super) grants: u64,
     granted_at: Option<Tick>,
+    /// When a holder last released its lock.
+    released_at: Option<Tick>,
+    /// The waits for a further request that the node still omits, and how many it omits after the next one in vain.
+    waits_omitted: u8,
+    penalty: u8,
     /// Wakes the [`LocalWaiter`].
     waiter: Option<Arc<Notify>>,
 }
@@ -54,6 +65,29 @@ impl NodeFlock {
         matches!(self.grant, Some((_, true))) && self.holders.is_empty()
     }
 
+    fn is_turn(&self, now: Tick) -> bool {
+        self.is_cached_exclusively() && is_within(self.granted_at, TURN, now)
+    }
+
+    /// Decides whether the node keeps its unused lock for a further request, although a peer waits.
+    fn waits_for_request(&mut self, now: Tick) -> bool {
+        if !self.is_turn(now) || !is_within(self.released_at, MOMENT, now) {
+            return false;
+        }
+        let is_omitted = self.waits_omitted > 0;
+        self.waits_omitted -= u8::from(is_omitted);
+        !is_omitted
+    }
+
+    fn note_wait_in_vain(&mut self) {
+        self.waits_omitted = self.penalty;
+        self.penalty = WAITS_OMITTED_MAX.min(2 * self.penalty + 1);
+    }
+
+    pub(super) fn note_release(&mut self, now: Tick) {
+        self.released_at = Some(now);
+    }
+
     fn add_holder(&mut self, lock: AdvisoryLock) {
         *self.holders.entry(lock.pid).or_default() += 1;
         self.is_held_exclusively = lock.kind == LockKind::Exclusive;
@@ -66,6 +100,10 @@ impl NodeFlock {
         }
         self.is_held_exclusively = false;
     }
+}
+
+fn is_within(since: Option<Tick>, limit: Duration, now: Tick) -> bool {
+    since.is_some_and(|since| Duration::from_micros(now.since(since).0) < limit)
 }
 
 /// A request that counts as a holder and is not acknowledged yet. Dropping it undoes that.
@@ -131,12 +169,17 @@ impl FileLocks {
         let node_flock = &mut request.entry.owners.lock().node_flock;
         let (lock, _) = node_flock.grant?;
         let is_covered = match request.lock.kind {
-            LockKind::Exclusive => node_flock.is_cached_exclusively() && !self.is_contended(lock),
+            LockKind::Exclusive => {
+                node_flock.is_cached_exclusively() && (!self.is_contended(lock) || node_flock.is_turn(self.clock.now()))
+            }
             _ => !node_flock.is_held_exclusively && (!self.is_contended(lock) || overtakes(node_flock)),
         };
         if !is_covered {
             self.reduce(node_flock);
             return None;
+        }
+        if request.lock.kind == LockKind::Exclusive {
+            node_flock.penalty = 0;
         }
         node_flock.add_holder(request.lock);
         Some(ProvisionalHolder(self, request))
@@ -212,17 +255,36 @@ impl FileLocks {
         }
         let grant = entry.owners.lock().node_flock.grant;
         let Some((lock, _)) = grant else { return false };
-        let is_kept = self.may_cache() && (self.offer_locally(entry) || !self.is_contended(lock));
+        let is_kept = self.may_cache() && (self.offer_locally(entry) || !self.is_contended(lock) || self.hold(entry));
         !is_kept && self.reduce_flock(entry)
     }
 
     /// Offers the node's lock to the [`LocalWaiter`], if there is one and the turn lasts.
     fn offer_locally(&self, entry: &LockedFile) -> bool {
         let node_flock = &entry.owners.lock().node_flock;
-        let is_turn =
-            node_flock.granted_at.is_some_and(|at| Duration::from_micros(self.clock.now().since(at).0) < TURN);
-        let waiter = node_flock.waiter.as_ref().filter(|_| is_turn && node_flock.is_cached_exclusively());
+        let waiter = node_flock.waiter.as_ref().filter(|_| node_flock.is_turn(self.clock.now()));
         waiter.inspect(|offered| offered.notify_one()).is_some()
+    }
+
+    /// Keeps a contended lock for a moment, if that may pay off. Returns whether it does.
+    fn hold(&self, entry: &Arc<LockedFile>) -> bool {
+        let released_at = {
+            let node_flock = &mut entry.owners.lock().node_flock;
+            node_flock.released_at.filter(|_| node_flock.waits_for_request(self.clock.now()))
+        };
+        let Some(this) = self.this.upgrade().filter(|_| released_at.is_some()) else { return false };
+        // The table has the file for as long as its lock is cached, and drops only the last reference.
+        let entry = Arc::downgrade(entry);
+        self.clock.spawn(async move {
+            this.clock.sleep(MOMENT).await;
+            let Some(entry) = entry.upgrade() else { return };
+            let node_flock = &mut entry.owners.lock().node_flock;
+            // A later release has made its own decision.
+            if node_flock.released_at == released_at && this.reduce(node_flock) {
+                node_flock.note_wait_in_vain();
+            }
+        });
+        true
     }
 
     /// Handles a blocking callback in a task, because the caller may hold the file's mutex.
@@ -234,7 +296,7 @@ impl FileLocks {
         let file = *file;
         self.clock.spawn(async move {
             let entry = this.table.lock().cached.get(&file).cloned();
-            if let Some(entry) = entry {
+            if let Some(entry) = entry.filter(|entry| !this.hold(entry)) {
                 this.reduce_flock(&entry);
             }
         });

@@ -36,6 +36,10 @@ impl Service for Handlers {
         self.coherence.has_parallel_writes()
     }
 
+    fn begin_request(&self, thread: u32) -> Option<fs_core::glock::RunningRequest> {
+        self.fs.begin_request(thread)
+    }
+
     fn may_wait(&self) -> bool {
         self.coherence.mode != CacheMode::Private
     }

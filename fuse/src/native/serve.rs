@@ -6,6 +6,7 @@ use fs_core::glock::calls::CallRecord;
 use fs_core::glock::interrupt::{Interrupt, interruptible_by};
 use fs_core::types::attr::{Caller, DirEntry};
 use fs_core::types::fast::boxed;
+use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, Either};
 use support::features::{self, READ_MAX_BYTES};
 
@@ -299,6 +300,8 @@ impl<S: Service> Shared<S> {
         } else {
             Either::Right(operation)
         };
+        let running = self.service.begin_request(header.pid);
+        let operation = operation.map(move |()| drop(running));
         self.driver.start(polled::scope(header.pid, intent.is_write_through, operation));
     }
 }

@@ -18,7 +18,7 @@ use super::daemon;
 use super::executor::{Micros, SECOND};
 use super::process::Process;
 use super::simulation::Simulation;
-use super::volume::{DIRECTORIES, FILES};
+use super::volume::{DIRECTORIES, FILES, top};
 
 const RUNS_FOR: Micros = 2 * SECOND;
 const TURNS: usize = 130;
@@ -118,8 +118,9 @@ impl Node {
             let _kept = sharing;
             std::future::pending::<()>().await;
         });
-        let file = fs.lookup(fs.root(), FILES[0]).await.unwrap().ino;
-        let find = |number: usize| fs.lookup(fs.root(), DIRECTORIES[number]);
+        let top = top(&fs).await.unwrap();
+        let file = fs.lookup(top, FILES[0]).await.unwrap().ino;
+        let find = |number: usize| fs.lookup(top, DIRECTORIES[number]);
         let directories = [find(0).await.unwrap().ino, find(1).await.unwrap().ino];
         Self { process, cache, fs, file, directories }
     }

@@ -245,6 +245,11 @@ fn a_node_serves_its_flock_waiters_together_for_a_short_turn() {
 }
 
 #[test]
+fn a_process_that_locks_again_at_once_keeps_its_flock_for_a_short_turn() {
+    scenario("relocking");
+}
+
+#[test]
 fn closing_another_descriptor_does_not_end_a_wait() {
     scenario("close_while_waiting");
 }

@@ -27,10 +27,6 @@ impl Fs {
         if !is_small || is_deferred && inherited_call().is_none() {
             return not_shipped(ino, &"write", if is_small { "deferred mode" } else { "its size or offset" });
         }
-        // A direct write waits for the disk in a turn too.
-        if !flags.direct {
-            self.count_change(&[ino], Some(ino));
-        }
         let change = Change::Write { offset: (!flags.append).then_some(offset), data };
         let Some(Shipped { outcome, .. }) = self.ship(ino, change, caller).await? else { return Ok(None) };
         self.volume.disk.meter.file_written(data.len());

@@ -35,7 +35,6 @@ impl Fs {
         if !self.is_served_by_peer(dir) {
             return Ok(None);
         }
-        let _wait = self.volume.glocks.begin_wait(Name::inode(dir));
         match self.volume.glocks.delegation(dir) {
             Some(delegation) => Ok(delegation.attr),
             None => self.request_delegation(dir).await,

@@ -9,6 +9,7 @@ use super::{SlotGuard, node_id, semantics_of};
 use crate::error::FsError;
 use crate::format::receipt::{CallId, Finding, Outcome, slots_of};
 use crate::fs::Fs;
+use crate::glock::RunningRequest;
 use crate::glock::calls::{Delivery, Session};
 use crate::glock::interrupt::{InterruptibleSteps, set_uninterruptible, unless_interrupted, with_call_record};
 use crate::glock::routes::{Access, Server};
@@ -43,15 +44,15 @@ impl Fs {
         if self.may_ship(ino) { Box::pin(ship()).await.transpose() } else { None }
     }
 
-    /// Counts a change of `inodes`, which may be a write to `file`. If its writer is busy, the node takes turns.
-    pub(super) fn count_change(&self, inodes: &[InodeNo], file: Option<InodeNo>) {
-        let glocks = &self.volume.glocks;
-        let now = glocks.contention().now();
-        if glocks.paces.count_change(file, self.volume.journal.write_latency(), now) {
-            for ino in inodes {
-                glocks.routes.note_busy(*ino);
-            }
-        }
+    /// Records a request of `thread` until the result is dropped, so that its duration counts as no pause.
+    #[must_use]
+    pub fn begin_request(&self, thread: u32) -> Option<RunningRequest> {
+        self.volume.glocks.begin_request(thread)
+    }
+
+    /// The threads that the host cannot tell apart count as thread 0.
+    fn calling_thread(&self) -> u32 {
+        self.volume.credentials.get().and_then(|credentials| credentials.thread()).unwrap_or(0)
     }
 
     /// Decides whether to ship an operation on `inodes`. If so, returns the first one whose glock this node lacks.
@@ -63,7 +64,6 @@ impl Fs {
     ) -> Result<Option<InodeNo>, FsError> {
         let glocks = &self.volume.glocks;
         for ino in inodes {
-            let _wait = glocks.begin_wait(Name::inode(*ino));
             // This waits for a demotion in progress, after which a local operation would request the glock again.
             if glocks.lock_uncommitted_if_granted(Name::inode(*ino)).await?.is_none() {
                 if !glocks.service.is_lease_valid() || glocks.service.is_cut_off() {
@@ -104,7 +104,7 @@ impl Fs {
     ) -> Result<Option<(Reply, Server)>, FsError> {
         let (glocks, name) = (&self.volume.glocks, Name::inode(ino));
         let Some(channel) = glocks.service.calls() else { return Ok(None) };
-        let _wait = glocks.begin_wait(name);
+        let _in_flight = glocks.begin_call(self.calling_thread());
         for _ in 0..ATTEMPTS_MAX {
             let reply = match glocks.routes.server(ino) {
                 Some(server) => match call(server).await? {
@@ -170,9 +170,6 @@ impl Fs {
         if let Change::Rename { from, .. } = change {
             volume.glocks.routes.follow(ino, from, volume.glocks.contention().now());
         }
-        if changes_entries {
-            self.count_change(inodes, None);
-        }
         // A node that holds one directory of a rename ships it too. Otherwise two nodes could keep taking the other
         // directory from each other.
         let Some(remote) = self.admit(inodes, Access::Change, &change).await? else { return Ok(None) };
@@ -190,7 +187,12 @@ impl Fs {
         outdate_entries().await;
         let Some((reply, server)) = replied? else { return Ok(None) };
         volume.glocks.contention().count_shipped_change();
-        inodes.iter().for_each(|ino| volume.glocks.routes.set_server(*ino, Some(server)));
+        let gap = volume.glocks.take_gap(self.calling_thread());
+        for ino in inodes {
+            if volume.glocks.routes.note_shipped(*ino, server, gap, journal.write_latency()) {
+                volume.glocks.prepare_trial(Name::inode(*ino));
+            }
+        }
         match reply {
             Reply::Done(outcome) | Reply::Created { outcome, .. } => {
                 // A create has further steps, which may wait for a failed node.

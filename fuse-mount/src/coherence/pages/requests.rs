@@ -106,7 +106,19 @@ impl Coherence {
             return self.read_directly(requester, cache, ino, range, len).await;
         }
         let noted = cache.note_async_buffer(requester, FuseNodeId(ino.get()));
-        tokio::join!(noted, self.fill_pages(requester, cache, ino, range, len)).1
+        let announced = self.announce_fault(requester, cache, ino);
+        tokio::join!(biased; noted, announced, self.fill_pages(requester, cache, ino, range, len)).2
+    }
+
+    /// Tells the hold policy if a demotion has interrupted the user of a mapping. It sees read(2) by itself.
+    async fn announce_fault(&self, requester: &Requester, cache: &KernelCache, ino: InodeNo) {
+        if cache.file(FuseNodeId(ino.get()), File::has_mappers)
+            && self.fs.is_turn_ending(ino)
+            && let Some(kernel) = cache.kernel()
+            && kernel.is_in_fault(requester.thread).await
+        {
+            self.fs.announce_fault(ino);
+        }
     }
 
     async fn fill_pages(

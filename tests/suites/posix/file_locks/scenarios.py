@@ -274,6 +274,35 @@ def local_waiters() -> None:
     assert order_of_grants("long", 0.1) == [A, B, A], "a node has kept the lock beyond its turn"
 
 
+def relocking() -> None:
+    """One process on each node locks again at once, and appends the name of its node under the lock."""
+
+    def work(fd: int, letter: bytes) -> None:
+        for _ in range(400):
+            lock(fd, "flock", EX)
+            os.pwrite(fd, letter, os.fstat(fd).st_size)
+            lock(fd, "flock", UN)
+
+    def has_turns() -> bool:
+        holder = opened(A, "order")
+        lock(holder, "flock", EX)
+        os.ftruncate(holder, 0)
+        children = [Child(A, "order", lambda fd: work(fd, b"a")), Child(B, "order", lambda fd: work(fd, b"b"))]
+        for root, child in zip((A, B), children, strict=True):
+            until_waiting(root, child.pid)
+        lock(holder, "flock", UN)
+        for child in children:
+            child.result("each process gets the lock")
+            child.end()
+        order = os.pread(holder, 1000, 0)
+        os.close(holder)
+        assert (order.count(b"a"), order.count(b"b")) == (400, 400), order
+        return 2 <= order.count(b"ab") < 100
+
+    # On a busy machine, a process can be too slow to count as locking again at once.
+    until("the nodes take turns of several locks", has_turns)
+
+
 def close_while_waiting() -> None:
     holder = locker(B, "file", "posix", EX)
     holder.result("the first lock")
