@@ -27,6 +27,10 @@ mutant::declare! {
         FreedBlockInFlight,
         /// The tail moves past blocks that are not checkpointed.
         TailTooFar,
+        /// A header is written before the previous one is durable.
+        HeadersOutOfOrder,
+        /// The header of a transaction moves the tail past the previous one, which was in flight when it was sealed.
+        TailPassesSealed,
         /// Log space is used again before the header that moves the tail is durable.
         TailMovedEarly,
         /// Free log space is computed without regard to the tail.
@@ -131,6 +135,8 @@ mutant::declare! {
         OverwriteOvertakes,
         /// The server replies to a lookup before the entry's commit.
         ShippedLookupBeforeCommit,
+        /// The server replies to a read before the data is durable.
+        ShippedReadBeforeCommit,
         /// The server leaves its kernel's caches as they are.
         ShippedChangeKeepsCache,
         /// A shipped lookup references an inode without its iopen glock.

@@ -64,6 +64,11 @@ impl Fs {
         atime: Atime,
     ) -> OpFuture<'_, ReadData> {
         boxed(move || async move {
+            if kind == ReadKind::Uncached
+                && let Some(shipped) = self.try_shipping(ino, || self.ship_read(ino, offset, len)).await
+            {
+                return self.checked(shipped).await;
+            }
             let data = ops::data::read(&self.volume, ino, offset, len, kind, atime).await;
             self.checked(data).await
         })

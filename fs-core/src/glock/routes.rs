@@ -42,9 +42,11 @@ pub(crate) enum Access {
 struct Route {
     /// When a program of this node last changed the inode.
     changed_at: Duration,
-    /// A limit exists only for a file that a shipped create has made.
+    /// A limit exists only for a file that has its route from its directory.
     changes_left: Option<u32>,
     reads_left: u32,
+    /// For a file that has its route from a lookup, its formal number. Spools soon reuse the inode's block.
+    formal: Option<u64>,
     trials: Trials,
     /// The holder has refused a call.
     avoided_until: Duration,
@@ -57,6 +59,7 @@ impl Route {
             changed_at,
             changes_left: None,
             reads_left: READS_PER_CHANGE,
+            formal: None,
             trials: Trials::new(),
             avoided_until: Duration::ZERO,
             server: None,
@@ -71,7 +74,7 @@ impl Route {
     fn check(&self, access: Access, now: Duration) -> Result<(), &'static str> {
         match access {
             Access::Read if self.reads_left == 0 => Err("the node mostly reads"),
-            Access::Change if self.changes_left == Some(0) => Err("the new file is large"),
+            Access::Change if self.changes_left == Some(0) => Err("the file is large, or was only read"),
             _ if mutant!(EagerShipping) => Ok(()),
             _ if !self.is_recent(now) => Err("no recent change"),
             _ if self.trials.takes_turns() => Err("turns are busy or on trial"),
@@ -112,7 +115,7 @@ impl Routes {
         let mut routes = self.0.lock();
         let new = Route::new(changed_at);
         // The last server is the best guess for the next one, and certain if only two nodes contend.
-        let mut route = match routes.get(ino).filter(|route| route.is_recent(changed_at)) {
+        let mut route = match routes.get(ino).filter(|route| route.is_recent(changed_at) && route.formal.is_none()) {
             Some(&Route { trials, avoided_until, server, .. }) => Route { trials, avoided_until, server, ..new },
             // One turn may be a single change of a directory that all nodes read. Shipped reads would leave its glock
             // with one node, whose failure would then block the others.
@@ -126,6 +129,20 @@ impl Routes {
     pub(crate) fn note_new_file(&self, ino: InodeNo, server: Server, now: Duration) {
         let route = Route { changes_left: Some(NEW_FILE_WRITES), server: Some(server), ..Route::new(now) };
         self.0.lock().insert(ino, route);
+    }
+
+    /// Lets the server of `dir` serve the first reads of its file `ino`, unless the node has a better route.
+    pub(crate) fn note_small_file(&self, ino: InodeNo, formal: u64, dir: InodeNo, now: Duration) {
+        let mut routes = self.0.lock();
+        let server = routes.get(dir).and_then(|route| route.server);
+        let is_kept = |route: &Route| route.formal.map_or_else(|| route.is_recent(now), |known| known == formal);
+        if !routes.get(ino).is_some_and(is_kept) {
+            routes.insert(ino, Route { changes_left: Some(0), formal: Some(formal), server, ..Route::new(now) });
+        }
+    }
+
+    pub(crate) fn ships_reads(&self, ino: InodeNo, now: Duration) -> bool {
+        self.0.lock().get(ino).is_some_and(|route| route.check(Access::Read, now).is_ok())
     }
 
     /// Gives the `target` directory of a rename the route of its `source`, unless the node has changed it recently.

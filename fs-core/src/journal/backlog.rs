@@ -39,9 +39,7 @@ pub(super) struct Ticket {
 
 #[derive(Debug, Default)]
 pub(super) struct Backlog {
-    /// The blocks of the sealed transaction, and those that await their checkpoint. The running transaction has a set
-    /// of its own.
-    pub(super) sealed: BlockRuns,
+    /// The blocks that await their checkpoint. Each uncommitted transaction has a set of its own.
     pub(super) committed: BlockRuns,
     /// The sum of the runs of each transaction in the log. `committed` can have far fewer runs, because it merges the
     /// adjacent blocks of different transactions. That count is too low for a later replay: when the tail of the log
@@ -72,7 +70,9 @@ impl State {
     /// after the tail has passed the rest of its run, and then takes a request of its own. Changes of every second
     /// block would thus turn one request into many.
     fn is_free_to_change(&self, addr: BlockAddr) -> bool {
-        self.running.runs.contains(addr) || self.backlog.sealed.ends_run(addr) || self.backlog.committed.ends_run(addr)
+        self.running.runs.contains(addr)
+            || self.sealed.iter().any(|sealed| sealed.runs.ends_run(addr))
+            || self.backlog.committed.ends_run(addr)
     }
 
     /// The time that writing the dirty file data takes, if it is scattered.
@@ -117,7 +117,8 @@ impl Journal {
     }
 
     fn is_backlog_full(&self, state: &State) -> bool {
-        let uncommitted = self.write_time(state, &state.running.runs) + self.write_time(state, &state.backlog.sealed);
+        let sets = state.sealed.iter().map(|sealed| &sealed.runs).chain([&state.running.runs]);
+        let uncommitted: Duration = sets.map(|runs| self.write_time(state, runs)).sum();
         uncommitted + self.replay_time(state) > state.backlog.limit()
     }
 

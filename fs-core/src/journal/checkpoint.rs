@@ -142,7 +142,7 @@ impl Journal {
                 self.cache.unpin(*addr);
             }
         }
-        if state.sealed.is_none() {
+        if state.sealed.is_empty() {
             // The header of a log flush in flight has its tail already, so the tail then moves only with the next one.
             let head = self.map.advance(state.next, self.map.blocks() - 1);
             self.move_tail(state, head);

@@ -1,22 +1,23 @@
 //! The log flush, which makes transactions durable. It seals the running transaction, writes its ordered data and its
 //! log blocks, flushes the device, and writes the header that commits them.
+//!
+//! Commits are pipelined: one transaction's blocks are written while the header of the previous one is in flight. Any
+//! other record waits for that header first, because its content depends on all transactions before it.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 
 use block::device::{Durability, IoBuf};
 use futures_util::future::join;
+use tokio::sync::MutexGuard;
 
 use super::change::{LogClass, RunningTransaction};
 use super::encode::{self, Encoder, LogImage};
-use super::log::{CheckpointEntry, FlushedTransaction, Journal, State};
+use super::log::{CheckpointEntry, FlushedTransaction, Journal, SealedTransaction, State};
 use super::owner::{Owner, OwnerKind};
-use super::pending::PendingChanges;
-use super::runs::BlockRuns;
 use super::writeback::DataBatch;
 use crate::alloc::rgrps::BitRun;
 use crate::disk::WRITES_MAX;
-use crate::disk::health::Health;
 use crate::error::FsError;
 use crate::format::log::{self, NewHeader, StatfsDelta};
 use crate::format::orphan_groups::OrphanGroups;
@@ -57,23 +58,45 @@ struct SealedRecord {
     clean: bool,
 }
 
-/// Withdraws the node if a log flush ends midway, by a panic or because its future is dropped. The sealed transaction
-/// exists nowhere else, and later ones would build on changes that the log lacks.
-struct FlushGuard<'a> {
-    health: &'a Health,
-    done: bool,
+/// A log flush in progress, with the locks of its stages.
+struct LogFlush<'a> {
+    journal: &'a Journal,
+    writing_blocks: Option<MutexGuard<'a, ()>>,
+    writing_header: Option<MutexGuard<'a, ()>>,
+    /// It has sealed a record that is not durable yet.
+    is_unfinished: bool,
 }
 
-impl FlushGuard<'_> {
-    fn done(mut self) {
-        self.done = true;
+impl<'a> LogFlush<'a> {
+    async fn begin(journal: &'a Journal) -> Self {
+        let writing_blocks = Some(journal.writing_blocks.lock().await);
+        Self { journal, writing_blocks, writing_header: None, is_unfinished: false }
+    }
+
+    /// Waits until all earlier records are durable.
+    async fn wait_for_earlier(&mut self) {
+        if self.writing_header.is_none() {
+            self.writing_header = Some(self.journal.writing_header.lock().await);
+        }
+    }
+
+    /// Begins the second stage. The next transaction may then be sealed, unless this log flush has had both stages from
+    /// the start.
+    async fn begin_header(&mut self) {
+        if self.writing_header.is_none() {
+            self.wait_for_earlier().await;
+            self.writing_blocks = None;
+        }
     }
 }
 
-impl Drop for FlushGuard<'_> {
+impl Drop for LogFlush<'_> {
+    /// Withdraws the node if a log flush ends midway, by a panic or because its future is dropped. The sealed
+    /// transaction exists nowhere else, and later ones would build on changes that the log lacks.
     fn drop(&mut self) {
-        if !self.done {
-            self.health.withdraw(&FsError::Bug("a journal commit was abandoned midway"));
+        if self.is_unfinished {
+            self.journal.disk.health.withdraw(&FsError::Bug("a journal commit was abandoned midway"));
+            self.journal.committed.notify_waiters();
         }
     }
 }
@@ -84,26 +107,47 @@ impl Journal {
     /// # Errors
     /// Device errors, `Withdrawn`.
     pub(crate) async fn flush(&self, number: u64) -> Result<(), FsError> {
-        if self.durable.load(Ordering::Acquire) >= number {
-            return self.disk.health.check();
+        if self.is_sealed(number) {
+            return self.wait_until_durable(number).await;
         }
         self.write_log(HeaderReason::IfNeeded, number).await
     }
 
+    fn is_sealed(&self, number: u64) -> bool {
+        self.durable.load(Ordering::Acquire) >= number || self.state.lock().running.number > number
+    }
+
+    /// Waits for the log flush that has sealed transaction `number`.
+    pub(super) async fn wait_until_durable(&self, number: u64) -> Result<(), FsError> {
+        loop {
+            let committed = self.committed.notified();
+            self.disk.health.check()?;
+            if self.durable.load(Ordering::Acquire) >= number {
+                return Ok(());
+            }
+            committed.await;
+        }
+    }
+
     /// Performs one log flush: seals the running transaction, and writes its ordered data, its blocks and the header.
     pub(super) async fn write_log(&self, header: HeaderReason, number: u64) -> Result<(), FsError> {
-        let _guard = self.flushing.lock().await;
-        if header == HeaderReason::IfNeeded && self.durable.load(Ordering::Acquire) >= number {
-            return self.disk.health.check();
+        let mut flush = LogFlush::begin(self).await;
+        if header != HeaderReason::IfNeeded {
+            flush.wait_for_earlier().await;
+        } else if self.is_sealed(number) {
+            drop(flush);
+            return self.wait_until_durable(number).await;
         }
         self.disk.health.check()?;
         // Held until the ordered data is written, so that no other writer has older data of it in flight.
         let data_lock = self.writing_data.lock_all().await;
-        let flush_guard = FlushGuard { health: &self.disk.health, done: false };
         let data_lock = (!mutant!(DataWritersOverlap)).then_some(data_lock);
+        flush.is_unfinished = true;
         let Some(sealed) = self.seal(header) else {
-            flush_guard.done();
-            return Ok(());
+            flush.is_unfinished = false;
+            let last = self.state.lock().running.number - 1;
+            drop((data_lock, flush));
+            return self.wait_until_durable(last).await;
         };
         let write_ordered = async {
             if !mutant!(OrderedDataSkipped) {
@@ -113,15 +157,14 @@ impl Journal {
             Ok::<_, FsError>(())
         };
         let (ordered, logged) = join(write_ordered, self.write_blocks(&sealed)).await;
-        self.finish(sealed, ordered.and(logged)).await?;
-        flush_guard.done();
-        Ok(())
+        self.finish(flush, sealed, ordered.and(logged)).await
     }
 
     /// Writes the committed blocks of `owners` in place and logs their revokes, without touching the running
     /// transaction. Returns false if the log has no space for the revokes.
     pub(super) async fn write_revokes(&self, owners: &BTreeSet<Owner>) -> Result<bool, FsError> {
-        let _guard = self.flushing.lock().await;
+        let mut flush = LogFlush::begin(self).await;
+        flush.wait_for_earlier().await;
         self.disk.health.check()?;
         let sealed = {
             let mut state = self.state.lock();
@@ -136,24 +179,28 @@ impl Journal {
                 return Ok(false);
             }
             let number = state.running.number - 1;
-            state.sealed = Some((number, PendingChanges::default()));
+            state.sealed.push_back(SealedTransaction { number, ..SealedTransaction::default() });
             self.assign_position(
                 &mut state,
                 HeaderReason::Tail,
                 SealedRecord { number, revokes, ..SealedRecord::default() },
             )
         };
-        let flush_guard = FlushGuard { health: &self.disk.health, done: false };
+        flush.is_unfinished = true;
         // The two can run concurrently: the revokes take effect only with the header, which follows both and a device
         // flush.
         let (in_place, logged) = join(self.write_back_glocks(owners), self.write_blocks(&sealed)).await;
-        self.finish(sealed, in_place.and(logged)).await?;
-        flush_guard.done();
+        self.finish(flush, sealed, in_place.and(logged)).await?;
         Ok(true)
     }
 
     /// Commits a record with its header, if its blocks and its ordered data have been `written`.
-    async fn finish(&self, sealed: SealedRecord, written: Result<(), FsError>) -> Result<(), FsError> {
+    async fn finish(
+        &self,
+        mut flush: LogFlush<'_>,
+        sealed: SealedRecord,
+        written: Result<(), FsError>,
+    ) -> Result<(), FsError> {
         let committed = async {
             written?;
             // The log blocks and the ordered data must be durable before the header.
@@ -162,10 +209,15 @@ impl Journal {
                 self.disk.flush().await?;
             }
             self.data_flushed.fetch_max(written, Ordering::AcqRel);
+            if mutant!(HeadersOutOfOrder) {
+                return join(flush.begin_header(), self.write_header(&sealed)).await.1;
+            }
+            flush.begin_header().await;
             self.write_header(&sealed).await
         };
         committed.await.inspect_err(|error| self.disk.health.withdraw(error))?;
         self.complete(sealed).await;
+        flush.is_unfinished = false;
         self.written.notify_one();
         self.committed.notify_waiters();
         Ok(())
@@ -176,15 +228,14 @@ impl Journal {
     fn seal(&self, header: HeaderReason) -> Option<SealedRecord> {
         let mut state = self.state.lock();
         let state = &mut *state;
-        state.group.seal(state.running.is_empty());
         let is_empty = state.running.is_empty();
+        let syncs = state.group.seal(is_empty);
         let needless = match header {
             HeaderReason::IfNeeded => is_empty,
             HeaderReason::Tail => is_empty && state.tail == state.tail_next,
             HeaderReason::Clean | HeaderReason::Writer => is_empty && state.clean,
         };
         if needless {
-            // The running transaction is empty, so everything that the caller needs is durable.
             return None;
         }
         if state.running.has_statfs_change && !mutant!(StatfsNotLogged) {
@@ -215,8 +266,7 @@ impl Journal {
             self.add_to_batch(&mut ordered, &running.allocated, *addr, *ino);
         }
 
-        state.sealed = Some((number, running.pending));
-        state.backlog.sealed = running.runs;
+        state.sealed.push_back(SealedTransaction { number, pending: running.pending, runs: running.runs, syncs });
         state.local_statfs_sealed = state.local_statfs;
         state.orphans_sealed = self.rgrps.orphans.groups();
         let freed = running.freed;
@@ -234,6 +284,8 @@ impl Journal {
         state.sequence += 1;
         let retires = match state.flushed.front() {
             Some(oldest) => oldest.number - 1,
+            // The previous record is in flight, and has set the tail.
+            None if state.sealed.len() > 1 && !mutant!(TailPassesSealed) => 0,
             None if metadata.is_empty() && jdata.is_empty() => {
                 state.tail_next = header_position;
                 *number
@@ -369,6 +421,7 @@ impl Journal {
         };
         let mut state = self.state.lock();
         let state = &mut *state;
+        let SealedTransaction { runs, syncs, .. } = state.sealed.pop_front().unwrap_or_default();
         if self.is_shared {
             state.replayable.commit(sealed.number, sealed.metadata.iter().chain(&sealed.jdata));
             for addr in &sealed.revokes {
@@ -387,7 +440,7 @@ impl Journal {
         }
         if !blocks.is_empty() {
             let remaining = blocks.len();
-            let runs = state.backlog.sealed.runs();
+            let runs = runs.runs();
             state.backlog.logged_runs += runs;
             state.flushed.push_back(FlushedTransaction {
                 number: sealed.number,
@@ -405,12 +458,10 @@ impl Journal {
         state.tail = sealed.tail;
         self.move_tail(state, sealed.header_position);
         state.check_counts();
-        state.sealed = None;
-        state.backlog.sealed = BlockRuns::default();
         if self.is_checkpoint_due(state) {
             self.checkpoint_due.notify_one();
         }
-        state.group.complete(self.env.monotonic(), state.pace.latency.unwrap_or_default());
+        state.group.complete(syncs, self.env.monotonic(), state.pace.latency.unwrap_or_default());
         self.durable.store(sealed.number, Ordering::Release);
         self.release_freed(state, &sealed.freed);
         drop(checkpoint);

@@ -16,7 +16,7 @@ const WAIT_MAX: Duration = Duration::from_millis(10);
 
 #[derive(Default)]
 pub(super) struct CommitGroup {
-    /// The number of syncs that wait for the running transaction, and for the sealed one.
+    /// The number of syncs that wait for the running transaction, and for the sealed ones.
     running: usize,
     sealed: usize,
     /// Their sum at the end of the last commit, and the time until which the next commit waits for that many.
@@ -25,14 +25,18 @@ pub(super) struct CommitGroup {
 }
 
 impl CommitGroup {
-    pub(super) fn seal(&mut self, is_empty: bool) {
-        self.sealed = if is_empty { 0 } else { self.running };
-        self.running = 0;
+    /// Returns the number of syncs that wait for the transaction.
+    pub(super) fn seal(&mut self, is_empty: bool) -> usize {
+        let syncs = std::mem::take(&mut self.running) * usize::from(!is_empty);
+        self.sealed += syncs;
+        syncs
     }
 
-    pub(super) fn complete(&mut self, now: Duration, latency: Duration) {
+    /// `syncs` is the result of [`CommitGroup::seal`].
+    pub(super) fn complete(&mut self, syncs: usize, now: Duration, latency: Duration) {
         let wait = latency.saturating_mul(2).min(WAIT_MAX);
-        self.expected = self.running + std::mem::take(&mut self.sealed);
+        self.expected = self.running + self.sealed;
+        self.sealed -= syncs;
         self.deadline = if wait < WAIT_MIN { now } else { now + wait };
     }
 }
@@ -53,7 +57,8 @@ impl Journal {
             }
             state.group.running += 1;
         }
-        drop(self.flushing.lock().await);
+        // If the node has withdrawn, the caller's flush reports that.
+        self.wait_until_durable(number - 1).await.ok();
         let committed = self.committed.notified();
         let left = {
             let group = &self.state.lock().group;

@@ -48,7 +48,7 @@ struct OnDisk {
 fn candidate(state: &State, ino: InodeNo) -> Option<OnDisk> {
     let owner = owner_of(ino);
     let entry = state.running.pending.get(owner)?;
-    let is_sealed = state.sealed.as_ref().is_some_and(|(_, pending)| pending.get(owner).is_some());
+    let is_sealed = state.sealed.iter().any(|sealed| sealed.pending.get(owner).is_some());
     let is_logged = is_sealed || (state.replayable.of(owner).next().is_some() && !mutant!(InPlaceBesideLog));
     let before = entry.before.as_deref().filter(|_| entry.scope < Scope::Other && !is_logged)?;
     // A small file often names other files, so its new data must not overtake the node's other changes.

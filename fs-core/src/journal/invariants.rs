@@ -17,13 +17,11 @@ impl Journal {
         let running = &state.running;
         state.check_positions(&self.map);
         state.check_counts();
-        // Transactions become durable in order, and at most one is being flushed.
+        // Transactions become durable in order.
         let durable = self.durable.load(Ordering::Acquire);
+        let sealed = state.sealed.iter().map(|sealed| sealed.number).filter(|number| *number != durable);
         invariant!(
-            match state.sealed {
-                Some((number, _)) => number + 1 == running.number && (durable..=durable + 1).contains(&number),
-                None => durable + 1 == running.number,
-            },
+            state.sealed.len() <= 2 && sealed.eq(durable + 1..running.number),
             "a transaction is neither durable, being flushed nor running"
         );
         invariant!(

@@ -11,8 +11,10 @@
 //! * Data reaches the disk before the transaction that makes it part of a file, through a pointer or through the size.
 //!   With `data=writeback` this holds only for existing file content that moves, because fsync may have made it
 //!   durable.
-//! * One log flush, one checkpoint and one writer of a file's data run at a time, so two writes of one block are never
-//!   in flight together.
+//! * One checkpoint and one writer of a file's data run at a time, so two writes of one block are never in flight
+//!   together.
+//! * A header is written only after the previous one is durable, because a replay cannot pass a gap. The blocks of the
+//!   next transaction may be written meanwhile; its header then keeps the tail before the previous record.
 //!
 //! Correctness needs no background task: an operation that needs log space or durability does the work itself.
 //! Operations wait for log space in order of arrival, so the first can get the whole log if it needs that.
@@ -60,6 +62,16 @@ pub(super) struct CheckpointEntry {
     pub(super) transaction: u64,
 }
 
+/// A transaction that is being flushed. A record of revokes alone has the number of the preceding transaction.
+#[derive(Default)]
+pub(super) struct SealedTransaction {
+    pub(super) number: u64,
+    pub(super) pending: PendingChanges,
+    pub(super) runs: BlockRuns,
+    /// The syncs that have waited for it while it was running.
+    pub(super) syncs: usize,
+}
+
 /// A transaction in the log. Of its `blocks`, `remaining` await their checkpoint.
 pub(super) struct FlushedTransaction {
     pub(super) number: u64,
@@ -72,8 +84,8 @@ pub(super) struct FlushedTransaction {
 #[derive(Default)]
 pub(super) struct State {
     pub(super) running: RunningTransaction,
-    /// Number of the transaction that is being flushed, with its changes.
-    pub(super) sealed: Option<(u64, PendingChanges)>,
+    /// The records that are being flushed, oldest first. There is at most one in each stage of a log flush.
+    pub(super) sealed: VecDeque<SealedTransaction>,
     pub(super) to_checkpoint: BTreeMap<BlockAddr, CheckpointEntry>,
     pub(super) flushed: VecDeque<FlushedTransaction>,
     /// Dirty file data; the content is in the cache.
@@ -111,10 +123,10 @@ pub(super) struct State {
 impl State {
     /// The last uncommitted transaction that has changes under the glock `owner` for which `counts` holds; 0 if none.
     pub(super) fn uncommitted(&self, owner: Owner, counts: impl Fn(&PendingChange) -> bool) -> u64 {
-        let sealed = self.sealed.iter().filter(|_| !mutant!(FsyncOfFlushInFlight));
+        let sealed = self.sealed.iter().rev().filter(|_| !mutant!(FsyncOfFlushInFlight));
         let mut transactions = [(self.running.number, &self.running.pending)]
             .into_iter()
-            .chain(sealed.map(|(number, pending)| (*number, pending)));
+            .chain(sealed.map(|sealed| (sealed.number, &sealed.pending)));
         transactions.find(|(_, pending)| pending.get(owner).is_some_and(&counts)).map_or(0, |(number, _)| number)
     }
 
@@ -171,7 +183,9 @@ pub struct Journal {
     pub(super) is_shared: bool,
     pub(super) files: NodeFiles,
     pub(super) state: Mutex<State>,
-    pub(super) flushing: tokio::sync::Mutex<()>,
+    /// The two stages of a log flush: its blocks, and its header. It takes the second lock before it drops the first.
+    pub(super) writing_blocks: tokio::sync::Mutex<()>,
+    pub(super) writing_header: tokio::sync::Mutex<()>,
     /// Held exclusively by a checkpoint, and shared by the demotions that write one dinode in place.
     pub(super) checkpointing: tokio::sync::RwLock<()>,
     pub(super) writing_data: DataWriteLocks,
@@ -200,7 +214,7 @@ pub struct Journal {
     pub(crate) checkpoint_due: tokio::sync::Notify,
     /// Signalled after a commit, and when the last dirty data of an inode has been written.
     pub(crate) written: tokio::sync::Notify,
-    /// Wakes all of its waiters after a commit.
+    /// Wakes all of its waiters after a log flush, also one that has failed.
     pub(super) committed: tokio::sync::Notify,
     pub(crate) entry_changes: EntryChanges,
 }
@@ -252,7 +266,8 @@ impl Journal {
             is_shared: start.writer != Writer::SINGLE_NODE,
             files,
             state: Mutex::new(state),
-            flushing: tokio::sync::Mutex::new(()),
+            writing_blocks: tokio::sync::Mutex::new(()),
+            writing_header: tokio::sync::Mutex::new(()),
             checkpointing: tokio::sync::RwLock::new(()),
             writing_data: DataWriteLocks::default(),
             batching: tokio::sync::Mutex::new(()),
@@ -298,7 +313,7 @@ impl Journal {
     #[must_use]
     pub(crate) fn has_pending_frees(&self) -> bool {
         let state = self.state.lock();
-        !state.running.freed.is_empty() || state.sealed.is_some() || !state.to_discard.is_empty()
+        !state.running.freed.is_empty() || !state.sealed.is_empty() || !state.to_discard.is_empty()
     }
 
     /// Whether the file data of `ino` at `addr` is dirty.

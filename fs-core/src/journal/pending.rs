@@ -59,7 +59,7 @@ impl State {
         if self.running.pending.changes_content(except) {
             return self.running.number;
         }
-        self.sealed.as_ref().filter(|(_, pending)| pending.changes_content(except)).map_or(0, |(number, _)| *number)
+        self.sealed.iter().rfind(|sealed| sealed.pending.changes_content(except)).map_or(0, |sealed| sealed.number)
     }
 }
 

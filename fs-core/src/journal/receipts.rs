@@ -1,10 +1,9 @@
-//! The journal's part of shipping: looks up receipts, and commits the changes on which a reply depends.
+//! The journal's part of shipping: looks up receipts, and the transactions on which a reply depends.
 
 use std::time::Duration;
 
 use super::log::Journal;
 use super::pending::owner_of;
-use crate::error::FsError;
 use crate::format::receipt::{CallId, Finding, ReceiptFile};
 use crate::types::InodeNo;
 
@@ -31,12 +30,6 @@ impl Journal {
     pub(crate) fn receipt(&self, id: CallId) -> Option<(Finding, u64)> {
         let finding = id.find_in(&self.cache.get(self.receipt_file(id)?.addr())?);
         Some((finding, self.state.lock().running.number))
-    }
-
-    /// As [`Journal::flush`], in a commit that concurrent callers share.
-    pub(crate) async fn flush_in_group(&self, transaction: u64) -> Result<(), FsError> {
-        self.join_group(transaction).await;
-        self.flush(transaction).await
     }
 
     /// The shortest time that a durable write has taken.

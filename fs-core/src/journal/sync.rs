@@ -70,6 +70,13 @@ impl Journal {
         self.sync_from(ino, Scope::Content).await
     }
 
+    /// Makes the content of an inode durable for a peer that has read it. The commit waits for no group, because the
+    /// reader does not sync in a loop.
+    pub(crate) async fn sync_inode_for_reader(&self, ino: InodeNo) -> Result<(), FsError> {
+        self.sync_if_shared_memory(ino).await?;
+        self.write_and_commit(ino, Scope::Content).await
+    }
+
     /// If the sync needs the running transaction and the inode has little dirty data, makes that data ordered, so that
     /// the commit writes it concurrently with its log blocks. Returns the transaction's number.
     fn order_data(&self, ino: InodeNo, scope: Scope) -> Option<u64> {
@@ -95,6 +102,10 @@ impl Journal {
                 return self.flush_data().await;
             }
         }
+        self.write_and_commit(ino, scope).await
+    }
+
+    async fn write_and_commit(&self, ino: InodeNo, scope: Scope) -> Result<(), FsError> {
         self.write_data(Some(ino)).await?;
         let number = self.state.lock().uncommitted(owner_of(ino), |entry| entry.scope >= scope);
         self.flush(if mutant!(FsyncBeforeCommit) { 0 } else { number }).await?;

@@ -226,7 +226,7 @@ impl Journal {
     /// has written since the last one, so this first writes to the unused block after the head of the log.
     pub(crate) async fn flush_for_peers(&self) -> Result<(), FsError> {
         {
-            let _guard = self.flushing.lock().await;
+            let _guard = self.writing_blocks.lock().await;
             let next = self.state.lock().next;
             let addr = self.map.addr(next).ok_or(FsError::Invalid("log position outside the journal"))?;
             self.disk.write(addr, IoBuf::zeroed(self.block_size().bytes()), Durability::Cached).await?;

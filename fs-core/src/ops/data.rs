@@ -150,9 +150,14 @@ pub(super) fn is_access_time_due(volume: &Volume, dinode: &Dinode) -> bool {
             // holds the glock for a change, it updates only once a day.
             let is_cheap = !volume.glocks.is_shared() || volume.glocks.is_held_for_changes(Name::inode(dinode.ino));
             (is_cheap && (dinode.atime <= dinode.mtime || dinode.atime <= dinode.ctime))
-                || now.sec.saturating_sub(dinode.atime.sec) >= RELATIME_MAX_SECONDS
+                || is_access_time_old(volume, dinode)
         }
     }
+}
+
+/// Whether `relatime` would update the access time on any node.
+pub(crate) fn is_access_time_old(volume: &Volume, dinode: &Dinode) -> bool {
+    volume.env.now().sec.saturating_sub(dinode.atime.sec) >= RELATIME_MAX_SECONDS
 }
 
 /// Updates the access time after a read, if the mount's policy requires it. `dinode` is the inode's state at the read.

@@ -333,3 +333,19 @@ fn concurrent_scattered_writes_keep_the_disk_busy() {
         assert!(took < SECOND, "{took:?}");
     });
 }
+
+/// A request takes 2.2 ms. The second commit's blocks are written beside the first one's header.
+#[test]
+fn two_overlapping_commits_take_three_serial_writes() {
+    Clock::run(async |clock| {
+        let node = Node::new(clock, 5000).await;
+        node.create_files(1, 0).await;
+        let commit = async |name, delay| {
+            node.clock.sleep(delay).await;
+            node.create(name, 0).await;
+            node.fs.commit().await.unwrap();
+        };
+        let took = node.clock.time_of(join(commit("a", Duration::ZERO), commit("b", SECOND / 1000))).await;
+        assert!((7..9).contains(&took.as_millis()), "{took:?}");
+    });
+}

@@ -177,7 +177,7 @@ impl Coherence {
             records_each_access: self.fs.records_each_access(false),
             is_frozen: self.fs.is_frozen(),
             has_writers: cache.file(node, File::has_writers),
-            is_contended,
+            is_contended: is_contended || InodeNo::new(node.0).is_some_and(|ino| self.fs.ships_reads(ino)),
             is_requested,
             is_temporary,
         };

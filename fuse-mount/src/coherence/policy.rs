@@ -60,8 +60,9 @@ pub(super) struct Circumstances {
     pub(super) records_each_access: bool,
     pub(super) is_frozen: bool,
     pub(super) has_writers: bool,
-    /// A peer has just taken the glock exclusively, or in any mode.
+    /// A peer has just taken the glock exclusively, or would serve the reads.
     pub(super) is_contended: bool,
+    /// A peer has just taken the glock in any mode.
     pub(super) is_requested: bool,
     /// The program will soon remove the file.
     pub(super) is_temporary: bool,

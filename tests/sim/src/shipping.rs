@@ -185,6 +185,48 @@ pub fn crash_after_a_lookup() -> Option<String> {
     })
 }
 
+/// The server fails after the requester has read what the server's own program has written.
+#[must_use]
+pub fn crash_after_a_read(is_overwrite: bool) -> Option<String> {
+    play(Fencing::Reservation, async move |pair| {
+        let Pair { server, requester, .. } = &pair;
+        server.write(server.file, Some(0), vec![1; 5000]).await;
+        // A read that must update the access time is not shipped.
+        server.fs.read(server.file, 0, 1).await.unwrap();
+        pair.take_turns().await;
+        let offset = if is_overwrite { 0 } else { 5000 };
+        server.write(server.file, Some(offset), b"new".to_vec()).await;
+        let is_new = async || *requester.fs.read(requester.file, offset, 3).await.unwrap() == *b"new";
+        require(is_new().await && !requester.fs.holds_glock(requester.file), "nothing is shipped")?;
+        inject(&pair.sim, Fault::Kill, 0, 0);
+        require(is_new().await, "a survivor has read data that is lost")
+    })
+}
+
+/// The requester reads files of the served directory. Only a large one, or one that it keeps reading, needs its glock.
+#[must_use]
+pub fn reads_of_small_files() -> Option<String> {
+    play(Fencing::Reservation, async |pair| {
+        let (server, fs) = (&pair.server, &pair.requester.fs);
+        for (name, size, reads, is_shipped) in
+            [(b"a", 9000, 16, true), (b"b", 9000, 17, false), (b"c", 40_000, 1, false)]
+        {
+            pair.take_turns().await;
+            let file = server.create(name).await;
+            server.write(file, Some(0), vec![1; size]).await;
+            fs.lookup(pair.dir(), name).await.unwrap();
+            // A store to a mapping on the server, which only its kernel has.
+            server.cache.access(&server.fs, file, 0, Some(&[2; 512])).await.unwrap();
+            for _ in 0..reads {
+                let data = fs.read(file, 0, 1 << 17).await.unwrap();
+                require(data.len() == size && data[0] == 2 && data[size - 1] == 1, "a read shows stale data")?;
+            }
+            require(fs.holds_glock(file) != is_shipped, "the wrong node has the glock")?;
+        }
+        Ok(())
+    })
+}
+
 /// A program on the server polls a file or a name while the requester changes it. The server fails as soon as the
 /// program has seen the change, and so does the requester, which therefore does not repeat it.
 #[must_use]

@@ -5,8 +5,11 @@ use test_kit::witnesses::{Detector, seed_of};
 
 type Script = fn() -> Option<String>;
 
-const SCRIPTS: [(&str, Script); 23] = [
+const SCRIPTS: [(&str, Script); 26] = [
     ("crash after a lookup", shipping::crash_after_a_lookup),
+    ("crash after an append was read", || shipping::crash_after_a_read(false)),
+    ("crash after an overwrite was read", || shipping::crash_after_a_read(true)),
+    ("reads of small files", shipping::reads_of_small_files),
     ("crash after an append was seen", || shipping::crash_after_a_change_was_seen(false)),
     ("crash after a name was seen", || shipping::crash_after_a_change_was_seen(true)),
     ("order of append and unlink", || crash_after_two_changes(Sequence::AppendAndUnlink)),

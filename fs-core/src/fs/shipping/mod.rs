@@ -21,6 +21,7 @@ mod doubt;
 mod new_files;
 mod permissions;
 mod queries;
+mod reads;
 mod requester;
 mod server;
 pub(super) mod wire;

@@ -120,6 +120,9 @@ impl Fs {
             };
             if let Some(found) = found.filter(|found| found.formal == link.formal) {
                 volume.note_entry(link.ino, dir, name);
+                if stat.is_some() {
+                    self.follow_directory(dir, &found);
+                }
                 held.keep();
                 return Ok(Some(found.attr));
             }

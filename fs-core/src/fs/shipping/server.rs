@@ -148,7 +148,7 @@ impl Fs {
             }
         }
         if !mutant!(ShippedLookupBeforeCommit) {
-            self.volume.journal.flush_in_group(transaction).await?;
+            self.volume.journal.flush(transaction).await?;
         }
         Ok(reply)
     }
@@ -188,6 +188,7 @@ impl Fs {
                 let entries = self.list(&dir, after).await?;
                 (Reply::Entries { stat: glimpse::encode(volume, &dir), entries }, journal.last_change(ino))
             }
+            Query::Read { offset, len } => (Box::pin(self.serve_read(ino, offset, len)).await?, 0),
             // Only a demotion writes back the kernel's dirty pages.
             Query::Sync if volume.glocks.has_cached_pages(Name::inode(ino)) => {
                 (refuse("the kernel has cached pages"), 0)
@@ -287,7 +288,7 @@ impl Fs {
     /// Returns whether the commit has succeeded.
     async fn commit_served(&self, transaction: u64) -> bool {
         let awaited = if mutant!(ShippedChangeBeforeCommit) { 0 } else { transaction };
-        let committed = self.volume.journal.flush_in_group(awaited).await;
+        let committed = self.volume.journal.flush(awaited).await;
         self.volume.glocks.end_served_commit(transaction, committed.is_ok());
         self.handle_error(&committed);
         committed.is_ok()
@@ -324,7 +325,7 @@ impl Fs {
             result => return result.map(|()| Reply::Refused),
         };
         let journal = &self.volume.journal;
-        journal.flush_in_group(inodes.iter().map(|ino| journal.last_change(*ino)).max().unwrap_or(0)).await?;
+        journal.flush(inodes.iter().map(|ino| journal.last_change(*ino)).max().unwrap_or(0)).await?;
         Ok(reply)
     }
 
@@ -343,7 +344,7 @@ impl Fs {
 }
 
 /// Logs the reason for a refusal. The call itself is logged with its reply.
-fn refuse(reason: impl Display) -> Reply {
+pub(super) fn refuse(reason: impl Display) -> Reply {
     tracing::debug!(reason = reason.to_string(), "call refused");
     Reply::Refused
 }

@@ -61,6 +61,10 @@ pub(super) enum Query<'a> {
     Readdir {
         after: u64,
     },
+    Read {
+        offset: u64,
+        len: u32,
+    },
     Sync,
 }
 
@@ -116,6 +120,8 @@ pub(super) enum Reply {
     Moved,
     /// Nothing was done, for another reason. This is the empty message, which the channel also sends.
     Refused,
+    /// This read needs the glock. Unlike after a refusal, the requester goes on shipping.
+    Declined,
     /// The change may have taken effect.
     Unknown,
     NotFound,
@@ -164,6 +170,7 @@ impl Display for Query<'_> {
             Self::Lookup(name) => write!(f, r#"lookup("{}")"#, name.escape_ascii()),
             Self::Links(names) => write!(f, "compare({} dentries)", names.len()),
             Self::Readdir { .. } => f.write_str("readdir"),
+            Self::Read { len, .. } => write!(f, "read({len} bytes)"),
             Self::Sync => f.write_str("fsync"),
         }
     }
@@ -187,6 +194,7 @@ impl Display for Reply {
         f.write_str(match self {
             Self::Moved => "moved",
             Self::Refused => "refused",
+            Self::Declined => "declined",
             Self::Unknown => "unknown",
             Self::NotFound => "not-found",
             Self::Exists => "exists",
@@ -213,6 +221,7 @@ mod kind {
     pub(super) const RENAME: u8 = 12;
     pub(super) const DELEGATE: u8 = 13;
     pub(super) const PIN: u8 = 14;
+    pub(super) const READ: u8 = 15;
 
     pub(super) const MOVED: u8 = 64;
     pub(super) const UNKNOWN: u8 = 66;
@@ -225,6 +234,7 @@ mod kind {
     pub(super) const TARGETS: u8 = 73;
     pub(super) const ENTRIES: u8 = 74;
     pub(super) const CREATED: u8 = 75;
+    pub(super) const DECLINED: u8 = 76;
 }
 
 /// Stands for a number that is absent.
@@ -296,6 +306,7 @@ impl Request<'_> {
                 Query::Lookup(name) => encode(kind::LOOKUP, &[ino.get()], &[name]),
                 Query::Links(names) => encode(kind::LINKS, &[ino.get()], names),
                 Query::Readdir { after } => encode(kind::READDIR, &[ino.get(), *after], &[]),
+                Query::Read { offset, len } => encode(kind::READ, &[ino.get(), *offset, (*len).into()], &[]),
                 Query::Sync => encode(kind::SYNC, &[ino.get()], &[]),
             },
             Self::Change { ino, id, caller, change } => {
@@ -333,6 +344,7 @@ impl Request<'_> {
             (kind::LOOKUP, [], &[name]) => query(Query::Lookup(name)),
             (kind::LINKS, [], names) => query(Query::Links(names.to_vec())),
             (kind::READDIR, &[after], []) => query(Query::Readdir { after }),
+            (kind::READ, &[offset, len], []) => query(Query::Read { offset, len: len.try_into().ok()? }),
             (kind::SYNC, [], []) => query(Query::Sync),
             (_, &[slot, requester, number, uid, gid, umask, ref numbers @ ..], strings) => Some(Request::Change {
                 ino: InodeNo::new(first)?,
@@ -368,6 +380,7 @@ fn decode_change<'a>(kind: u8, numbers: &[u64], strings: &[&'a [u8]]) -> Option<
 impl Reply {
     pub(super) fn encode(&self) -> Vec<u8> {
         match self {
+            Self::Declined => encode(kind::DECLINED, &[], &[]),
             Self::Moved => encode(kind::MOVED, &[], &[]),
             Self::Refused => Vec::new(),
             Self::Unknown => encode(kind::UNKNOWN, &[], &[]),
@@ -400,6 +413,7 @@ impl Reply {
         let (triples, rest) = numbers.as_chunks::<3>();
         Some(match (kind, numbers.as_slice(), strings.as_slice()) {
             (kind::MOVED, [], []) => Self::Moved,
+            (kind::DECLINED, [], []) => Self::Declined,
             (kind::NOT_FOUND, [], []) => Self::NotFound,
             (kind::EXISTS, [], []) => Self::Exists,
             (kind::DONE, &[ino, formal], []) => Self::Done(Outcome { ino, formal }),
@@ -450,6 +464,7 @@ mod tests {
             Query::Lookup(name),
             Query::Links(vec![name; ENTRIES_MAX]),
             Query::Readdir { after: 9 },
+            Query::Read { offset: u64::MAX, len: u32::MAX },
             Query::Sync,
         ];
         let requests =
@@ -467,6 +482,7 @@ mod tests {
         for reply in [
             Reply::Moved,
             Reply::Refused,
+            Reply::Declined,
             Reply::Unknown,
             Reply::NotFound,
             Reply::Exists,
