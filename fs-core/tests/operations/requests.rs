@@ -302,3 +302,17 @@ async fn partial_overwrites_read_ahead_only_if_they_move_forward() {
         assert!(crate::common::read_whole(&fs, ino).await.unwrap() == content);
     }
 }
+
+#[tokio::test]
+async fn fragments_that_lie_close_on_the_disk_share_a_read() {
+    let ((fs, disk, _), mut content) = (cold(1, 32 * PAGE).await, pattern(0, 32 * PAGE));
+    let ino = fs.lookup(fs.root(), b"0").await.unwrap().ino;
+    for offset in (0..32).map(|page| page * PAGE) {
+        fs.fallocate(ino, offset as u64, 4096, Allocation::Punch, ROOT, &|| true).await.unwrap();
+        content[offset..][..4096].fill(0);
+    }
+    let (fs, ..) = remount(fs, disk).await;
+    let ino = fs.lookup(fs.root(), b"0").await.unwrap().ino;
+    let read = async { assert!(*fs.read_pages(ino, 0, 1 << 20, PageUse::Read).await.unwrap() == *content) };
+    assert_eq!(reads(&fs, read).await.0, 1);
+}
