@@ -28,7 +28,11 @@ VARYING = [
     (r"(?m)^(write N)  getattr N$", r"\1"),
     # In `lunfs top`, a contended lock can be on its way, and one or both nodes can be waiting for it.
     (r"(?m)^(/\S+)  .*nodeN N%.*$", r"\1 HOLDER WAITERS N"),
-    # For the same reason, any row of `lunfs fence show` can be the local one.
+    # On a busy host, the nodes' periodic updates of the free space can wait for each other too.
+    (r"(?m)^statfs file N .*$", ""),
+    # A mount states its reason for waiting only after 3 s.
+    (r"(?m)^mount\.lunfs: waiting .*$", ""),
+    # Because slots are random, any row of `lunfs fence show` can be the local one.
     (r"(?m)^(  nodeN +N +)(yes|no)\b", r"\1LOCAL"),
 ]
 
