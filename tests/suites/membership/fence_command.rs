@@ -417,7 +417,7 @@ fn a_test_reveals_an_agent_that_fails_or_misses_and_the_victim_returns() {
     std::fs::write(machines.scratch.path("refuse"), "").unwrap();
     for reason in ["login with *** refused", "is still running"] {
         machines.wait_for_coverage(0, 2, "fence agent");
-        until("both nodes are healthy", WAIT_MAX, || machines.status(0).contains("HEALTHY, 2 nodes"));
+        machines.wait_until_healthy(0);
         assert_contains(&machines.fence(0, "test", &["node1", "--yes"]).status_is(&[1]).stderr, reason);
         std::fs::remove_file(machines.scratch.path("refuse")).ok();
         // This ends the report of the failed attempt.
@@ -441,13 +441,16 @@ fn a_test_reveals_an_agent_that_misses_although_the_victim_does_not_return() {
         let mut victim = machines.mount_in_foreground(1, "rw");
         machines.fence(1, "set", &[&agent]).ok();
         machines.wait_for_coverage(0, 2, "fence agent");
-        until("both nodes are healthy", WAIT_MAX, || machines.status(0).contains("HEALTHY, 2 nodes"));
+        machines.wait_until_healthy(0);
         assert_contains(&machines.fence(0, "test", &["node1", "--yes"]).status_is(&[1]).stderr, "is still running");
+        assert_contains(&machines.status(0), "could not fence node1");
         until("the victim reports its eviction", WAIT_MAX, || machines.status(1).contains("FAILED"));
         machines.lunfs(1, &["umount", &machines.dir()]);
         until("the victim has exited", WAIT_MAX, || victim.status().is_some());
         // An agent that reports the next node as off would be found out without a test.
         std::fs::remove_file(machines.scratch.path("vm1.off")).ok();
+        // This ends the report of the failed attempt.
+        machines.fence(0, "set", &[&agent]).ok();
     }
     machines.unmount(0);
 }

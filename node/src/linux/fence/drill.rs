@@ -14,6 +14,7 @@ use cluster::area::heartbeat::Heartbeat;
 use cluster::area::layout::SECTOR_BYTES;
 use cluster::area::policy::TestRequest;
 use cluster::area::ring::Event;
+use cluster::engine::io::FenceMethodKind;
 use cluster::engine::status::{MembershipRole, PeerStatus};
 use cluster::epoch::{Epoch, FencingConfirmation};
 use cluster::id::{NodeId, Nonce, SlotNo};
@@ -258,6 +259,10 @@ impl FencingMember {
             if matches!(confirmation, FencingConfirmation::Agent | FencingConfirmation::Watchdog)
                 && self.is_running(victim).await.map_err(|error| disk_failed(&error))?
             {
+                if confirmation == FencingConfirmation::Agent {
+                    let cause = "the machine was still running after a test";
+                    self.fencer.failed_attempts.note_failure(FenceMethodKind::Agent, victim.node, name, cause);
+                }
                 return Err(failed(&format!(
                     "it counted as fenced ({confirmation}) but is still running. A real failure could corrupt the volume; \
                      correct the configuration of the {method}"

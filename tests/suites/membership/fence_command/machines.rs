@@ -96,6 +96,20 @@ impl Machines {
         self.lunfs(node, &["status", &self.dir()]).stdout
     }
 
+    /// Waits until `node` sees two healthy nodes. Prints each other status, to explain a failure.
+    pub(crate) fn wait_until_healthy(&self, node: usize) {
+        let mut last = String::new();
+        until("both nodes are healthy", WAIT_MAX, || {
+            let status = self.status(node);
+            let is_healthy = status.contains("HEALTHY, 2 nodes");
+            if !is_healthy && status.lines().take(4).ne(last.lines().take(4)) {
+                println!("{status}");
+            }
+            last = status;
+            is_healthy
+        });
+    }
+
     /// Starts the mount helper through the program and arguments in `wrapper`.
     fn start_mount(&self, node: usize, wrapper: &[&str], options: &str) -> Process {
         let mut command = self.command(node);
