@@ -5,6 +5,7 @@
 use stateright::{Checker, HasDiscoveries, Model};
 
 use crate::models::agreement::{Agreement, Variant};
+use crate::models::early_replies::{AVAILABLE, Design, EarlyReplies, LOUD, NOT_UNDONE, ORDERED, OwnCommit};
 use crate::models::holds;
 use crate::models::power::{Agent, PowerLoss, Rule};
 use crate::models::recovery::{Recovery, RecoveryMutant};
@@ -133,4 +134,22 @@ fn writing_before_reading_keeps_resume_and_recovery_exclusive() {
         !holds(ResumeRace(Order::Right), "it thaws").0 && !holds(ResumeRace(Order::Right), "it is recovered").0,
         "it can be both"
     );
+}
+
+#[test]
+fn only_summaries_keep_every_guarantee_with_early_replies() {
+    for (design, expected) in [
+        (Design::Summaries, &[][..]),
+        (Design::SummariesIgnored, &[NOT_UNDONE, LOUD, ORDERED]),
+        (Design::Tails(OwnCommit::AfterReport), &[AVAILABLE]),
+        (Design::Tails(OwnCommit::AfterReportOrFailure), &[ORDERED]),
+        (Design::Tails(OwnCommit::AtOnce), &[ORDERED]),
+        (Design::TailOfRecoverer, &[NOT_UNDONE, ORDERED, AVAILABLE]),
+    ] {
+        for ledger in [1, 2] {
+            let is_violated = |property: &&'static str| !holds(EarlyReplies { design, ledger }, property).0;
+            let violated = Vec::from_iter([NOT_UNDONE, LOUD, ORDERED, AVAILABLE].into_iter().filter(is_violated));
+            assert_eq!(violated, expected, "{design:?}, a ledger for {ledger} changes");
+        }
+    }
 }

@@ -2,6 +2,7 @@
 #![allow(dead_code)] // each of the tests that share these models uses a part of them
 
 pub mod agreement;
+pub mod early_replies;
 pub mod power;
 pub mod recovery;
 pub mod resume;
