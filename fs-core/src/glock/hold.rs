@@ -51,6 +51,9 @@ pub(super) const CONTENDED_FOR: Duration = Duration::from_secs(1);
 /// After this many turns have read and then made a change, the next read requests the glock exclusively. One such turn
 /// may be chance, and a wrong guess takes the glock from all readers.
 const UPGRADES_MIN: u32 = 2;
+/// The glimpses that are served for an idle file after an announced change. A peer makes up to three before it has
+/// locked the file in turn.
+const LATE_GLIMPSES: u8 = 6;
 
 /// The time from a grant to its demotion.
 #[derive(Debug)]
@@ -79,8 +82,8 @@ struct HoldHistory {
     has_read: bool,
     /// The turns that have read and then made a change, since an exclusive grant last went unused.
     upgrades: u32,
-    /// When the host has last announced a change.
-    announced_at: Option<Duration>,
+    /// How many [`LATE_GLIMPSES`] remain since the host has last announced a change.
+    late_glimpses: u8,
     /// The next request is for an announced change.
     is_change_announced: bool,
     /// No operation needed the last exclusive grant.
@@ -183,11 +186,11 @@ impl HoldPolicy {
 
     /// Whether another change is expected: less than one pause has passed since a peer first glimpsed the latest one,
     /// and the node has credit. After an announced change, the peer's next one is expected, which a shared grant for
-    /// its stat(2) or open(2) would only delay.
+    /// its stat(2) or open(2) would only delay. That lasts until the file is idle and has had its late glimpses.
     pub(super) fn expects_change(&self, name: Name, now: Duration) -> bool {
         let is_busy = |history: &mut HoldHistory| {
             history.has_credit() && now.saturating_sub(history.glimpsed_at) < history.pause()
-                || history.announced_at.is_some_and(|at| now.saturating_sub(at) < CONTENDED_FOR)
+                || history.late_glimpses > 0
         };
         self.update(name, is_busy).unwrap_or(false)
     }
@@ -415,15 +418,22 @@ impl Glocks {
 
     /// Makes the next read of `name` an early upgrade, unless the last one was in vain.
     pub(crate) fn announce_change(&self, name: Name) {
-        let (is_held, now) = (self.has(name, Mode::Shared), self.contention().now());
+        let is_held = self.has(name, Mode::Shared);
         self.hold_policy.update(name, |history| {
-            history.announced_at = Some(now);
+            history.late_glimpses = LATE_GLIMPSES;
             if !is_held {
                 history.is_change_announced = !history.was_unused;
                 // The reads before the announcement have not kept the glock, so they must not take it from a peer.
                 history.upgrades = 0;
             }
         });
+    }
+
+    /// Whether to serve a glimpse of `name`, although the inode is idle.
+    pub(crate) fn take_late_glimpse(&self, name: Name) -> bool {
+        let take =
+            |history: &mut HoldHistory| history.late_glimpses.checked_sub(1).map(|it| history.late_glimpses = it);
+        self.hold_policy.update(name, take).flatten().is_some()
     }
 
     /// Whether the next read of `name` is to request the glock for an announced change.

@@ -186,6 +186,24 @@ async fn an_announced_change_is_requested_once_unless_the_last_was_in_vain() {
 }
 
 #[tokio::test]
+async fn a_page_fault_during_a_demotion_earns_one_whole_turn() {
+    let glocks = glocks();
+    for has_faulted in [false, true, false] {
+        granted_for(&glocks, Mode::Exclusive).await;
+        assert!(!glocks.is_turn_ending(NAME));
+        deferral(&glocks, NAME, async |_| {}).await;
+        assert!(glocks.is_turn_ending(NAME));
+        if has_faulted {
+            glocks.note_fault(NAME);
+        }
+        demote(&glocks, NAME, MS, false).await;
+        granted_for(&glocks, Mode::Exclusive).await;
+        assert_eq!(deferral(&glocks, NAME, async |_| {}).await, if has_faulted { TURN_MIN } else { Duration::ZERO });
+        demote(&glocks, NAME, MS, false).await;
+    }
+}
+
+#[tokio::test]
 async fn nodes_that_never_collide_never_wait() {
     let glocks = glocks();
     for _ in 0..250 {

@@ -85,8 +85,8 @@ impl Glocks {
         Self { inbox: Some(PayloadInbox { cache, missing_checksums: Mutex::default() }), ..self }
     }
 
-    /// Whether the demotion of `name` should carry a payload.
-    pub(crate) fn wants_payload(&self, name: Name) -> bool {
+    /// Whether nodes take turns with `name`, and pass payloads to each other.
+    pub(crate) fn travels_with_payloads(&self, name: Name) -> bool {
         self.hold_policy.is_contended(name, self.contention().now()) && self.service.carries_payloads()
     }
 

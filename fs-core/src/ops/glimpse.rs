@@ -9,7 +9,8 @@
 //! * A node glimpses only at inodes that it already uses. It then holds [`Name::iopen`], so the inode is not freed and
 //!   its block is not reused meanwhile. The first access takes the glock.
 //! * The holder declines if the inode has not changed for a while, or if it has not changed since the last reply and no
-//!   further change is expected. A demotion is then cheaper than further glimpses.
+//!   further change is expected. A demotion is then cheaper than further glimpses. A file that was locked gets a few
+//!   more, because the peer will probably lock it too, and then need the glock exclusively.
 
 use zerocopy::little_endian::{U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
@@ -203,7 +204,7 @@ pub async fn reply(volume: &Volume, name: Name) -> Option<Vec<u8>> {
         }
     };
     let is_idle = volume.env.now().sec.abs_diff(dinode.ctime.sec) > IDLE_SEC;
-    if is_idle {
+    if is_idle && !volume.glocks.take_late_glimpse(name) {
         return None;
     }
     let message = encode(volume, &dinode);

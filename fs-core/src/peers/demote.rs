@@ -168,7 +168,7 @@ async fn demote(volume: &Volume, request: &DemoteRequest<'_>) -> Result<(), FsEr
         return Ok(());
     }
     lock.begin_demotion();
-    write_back_and_demote(volume, keep, lock, started).await?;
+    write_back_and_demote(volume, keep, !is_idle, lock, started).await?;
     if is_idle && name.kind == Kind::Inode {
         // The cached dinode is of no use without its glock.
         volume.cache.forget(BlockAddr(name.number));
@@ -180,6 +180,7 @@ async fn demote(volume: &Volume, request: &DemoteRequest<'_>) -> Result<(), FsEr
 async fn write_back_and_demote(
     volume: &Volume,
     keep: Mode,
+    is_requested: bool,
     lock: GlockGuard<'_>,
     started: Duration,
 ) -> Result<(), FsError> {
@@ -199,7 +200,7 @@ async fn write_back_and_demote(
                 let is_kept = keep != Mode::Unlocked || mutant!(DemotionKeepsDelegation);
                 if is_kept { Ok(()) } else { volume.glocks.recall_delegations(ino).await }
             };
-            let (payload, recalled) = join(inode::write_back(volume, ino, &lock, keep), recall).await;
+            let (payload, recalled) = join(inode::write_back(volume, ino, &lock, keep, is_requested), recall).await;
             let payload = recalled.and(payload)?;
             volume.glocks.forget_delegation(ino);
             // From here on a peer may remove the last link. The iopen glock keeps it from freeing an inode in use here.

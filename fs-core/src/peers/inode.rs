@@ -11,12 +11,14 @@ use crate::journal::in_place::Checksum;
 use crate::types::InodeNo;
 use crate::volume::Volume;
 
-/// Makes the inode's blocks durable in place, and returns the payload for the next holder.
+/// Makes the inode's blocks durable in place, and returns the payload for the next holder if the glock
+/// `is_requested`.
 pub(super) async fn write_back(
     volume: &Volume,
     ino: InodeNo,
     lock: &GlockGuard<'_>,
     keep: Mode,
+    is_requested: bool,
 ) -> Result<Option<Vec<u8>>, FsError> {
     let journal = &volume.journal;
     let blocks = volume.blocks(ino);
@@ -29,14 +31,16 @@ pub(super) async fn write_back(
     };
     // The demotion of another glock may have emptied the log. A reference then shows that the block is still a dinode.
     let was_changed = || volume.glocks.is_held_for_changes(lock.name()) && volume.refs.is_referenced(ino);
-    let has_payload = volume.glocks.wants_payload(lock.name())
+    let has_payload = is_requested
+        && volume.glocks.service.carries_payloads()
         && is_linked()
         && (lacks_checksum || journal.has_dinode(ino) || was_changed());
     let mut data = missing_checksum.or_else(|| journal.dirty_blocks(ino, payload::DATA_BLOCKS_MAX)).unwrap_or_default();
     if has_payload && data.is_empty() {
         data.extend(journal.changed_leaves(ino).into_iter().take(payload::DATA_BLOCKS_MAX));
     }
-    let expects_writer = keep == Mode::Unlocked || lock.follows_writer();
+    let expects_writer =
+        volume.glocks.travels_with_payloads(lock.name()) && (keep == Mode::Unlocked || lock.follows_writer());
     let checksum = if has_payload && expects_writer { Checksum::Omit } else { Checksum::Restore };
     journal.prepare_inode_demotion(ino, checksum).await?;
     if lacks_checksum
@@ -59,7 +63,7 @@ pub(super) async fn write_back(
 /// peer and has needed it exclusively. The node keeps the glock, so a wrong guess costs only those writes.
 pub(crate) async fn write_back_early(volume: &Volume, ino: InodeNo) -> Result<(), FsError> {
     let (glocks, name) = (&volume.glocks, Name::inode(ino));
-    if !glocks.is_held_for_changes(name) || !glocks.wants_payload(name) {
+    if !glocks.is_held_for_changes(name) || !glocks.travels_with_payloads(name) {
         return Ok(());
     }
     let lock = glocks.lock_locally(name).await?;
@@ -67,7 +71,7 @@ pub(crate) async fn write_back_early(volume: &Volume, ino: InodeNo) -> Result<()
         tracing::debug!(lock = %name, reason = "a peer has the file lock", "writing back early");
         lock.begin_demotion();
         volume.journal.sync_if_shared_memory(ino).await?;
-        write_back(volume, ino, &lock, Mode::Shared).await?;
+        write_back(volume, ino, &lock, Mode::Shared, true).await?;
     }
     Ok(())
 }

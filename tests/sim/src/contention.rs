@@ -395,3 +395,28 @@ pub fn flush_deferred_writes() -> Option<String> {
         Ok(())
     })
 }
+
+/// Two nodes lock and rewrite a small file in turn, with pauses of seconds, as web servers do with a session.
+#[must_use]
+pub fn session_with_pauses() -> Option<String> {
+    run_scenario(async |first, second| {
+        let (sim, dir) = (Arc::clone(&first.process.sim), first.directories[0]);
+        let file = first.create(b"session").await;
+        first.write(file, Some(0), vec![0]).await;
+        let transfers = || first.fs.stats().locks.demote_requests + second.fs.stats().locks.demote_requests;
+        for (turn, node) in (0..).zip([&second, &first].repeat(4)) {
+            sim.sleep(3 * SECOND).await;
+            let reads = || node.process.reads.load(Ordering::Relaxed);
+            let before = (transfers(), reads());
+            node.fs.lookup(dir, b"session").await.unwrap();
+            node.fs.open(file, OpenFlags { write: true, ..OpenFlags::default() }, Caller::default()).await.unwrap();
+            node.fs.announce_change(file);
+            require(*node.fs.read(file, 0, 1).await.unwrap() == [turn], "a read shows stale data")?;
+            node.write(file, Some(0), vec![turn + 1]).await;
+            // The nodes first have to learn that the file is shared.
+            require(turn < 4 || transfers() == before.0 + 1, "a request does not take one transfer")?;
+            require(turn < 4 || reads() == before.1, "a request reads the disk")?;
+        }
+        Ok(())
+    })
+}

@@ -95,6 +95,9 @@ impl Path {
         if self.counts_flushes && matches!(request, Request::Flush | Request::Write(_, Durability::Durable)) {
             self.process.flushes.fetch_add(1, Ordering::Relaxed);
         }
+        if self.counts_flushes && matches!(request, Request::Read(_)) {
+            self.process.reads.fetch_add(1, Ordering::Relaxed);
+        }
         if matches!(request, Request::Write(..)) {
             self.process.writes.fetch_add(self.counts_flushes.into(), Ordering::Relaxed);
             let disk = &self.process.sim.disk;

@@ -33,7 +33,9 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-pub use contention::{Outcome, Workload, append_after_a_commit, contend, flush_deferred_writes, open_beside_a_writer};
+pub use contention::{
+    Outcome, Workload, append_after_a_commit, contend, flush_deferred_writes, open_beside_a_writer, session_with_pauses,
+};
 pub use executor::current_step;
 use simulation::Simulation;
 pub use simulation::{Counts, Scenario};

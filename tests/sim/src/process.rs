@@ -44,6 +44,8 @@ pub(super) struct Process {
     /// The reservation key with which it writes.
     pub(super) key: AtomicU64,
     pub(super) requests_in_flight: AtomicU32,
+    /// The reads of its filesystem.
+    pub(super) reads: AtomicU64,
     /// The flushes and durable writes of its filesystem.
     pub(super) flushes: AtomicU64,
     /// The writes of its filesystem.
@@ -93,6 +95,7 @@ impl Process {
             cache: Mutex::default(),
             key: AtomicU64::new(0),
             requests_in_flight: AtomicU32::new(0),
+            reads: AtomicU64::new(0),
             flushes: AtomicU64::new(0),
             writes: AtomicU64::new(0),
             write_failed_at: Mutex::default(),

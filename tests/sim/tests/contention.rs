@@ -2,7 +2,7 @@
 //! 1 ms.
 
 use lunfs_sim::trees::{self, Walk};
-use lunfs_sim::{Workload, contend, flush_deferred_writes, open_beside_a_writer};
+use lunfs_sim::{Workload, contend, flush_deferred_writes, open_beside_a_writer, session_with_pauses};
 
 fn assert_flushes(workload: Workload, flushes_max: f64) {
     for (disk_latency, operation_time) in [(100, 100), (1000, 100), (1000, 500)] {
@@ -103,6 +103,11 @@ fn a_locked_counter_takes_one_transfer_and_one_flush() {
     let outcome = contend(Workload::Counter, 1000, 100);
     let operations: u64 = outcome.operations.iter().sum();
     assert!(operations > 500 && outcome.flushes.max(outcome.transfers) < operations + 20, "{outcome:?}");
+}
+
+#[test]
+fn a_locked_file_moves_once_and_with_its_content_after_a_pause() {
+    assert_eq!(session_with_pauses(), None);
 }
 
 /// The exceptions are the first use of each directory, and the commits.
