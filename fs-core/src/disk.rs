@@ -66,9 +66,11 @@ pub struct Disk {
     /// The bytes that reads of file data may still allocate.
     read_budget: Semaphore,
     prefetch_budget: Semaphore,
-    /// The calls of [`Disk::note_staged_write`], and how many of them a flush has covered.
-    staged_written: AtomicU64,
-    staged_flushed: AtomicU64,
+    /// The number of completed writes that need a flush, and how many of them a flush has covered.
+    written: AtomicU64,
+    flushed: AtomicU64,
+    /// The value of `written` at the last call of [`Disk::note_staged_write`].
+    staged: AtomicU64,
 }
 
 impl Disk {
@@ -88,8 +90,9 @@ impl Disk {
             unreadable: UnreadableBlocks::default(),
             read_budget: Semaphore::new(READ_BUDGET_BYTES as usize),
             prefetch_budget: Semaphore::new(PREFETCH_BUDGET_BYTES as usize),
-            staged_written: AtomicU64::new(0),
-            staged_flushed: AtomicU64::new(0),
+            written: AtomicU64::new(0),
+            flushed: AtomicU64::new(0),
+            staged: AtomicU64::new(0),
         }
     }
 
@@ -302,6 +305,7 @@ impl Disk {
         let len_bytes = data.len();
         let write = self.device.write(self.offset(addr), data, durability);
         self.meter.measure(&self.meter.writes, len_bytes, write).await.map_err(|error| self.withdraw(error))?;
+        self.written.fetch_add((durability == Durability::Cached).into(), Ordering::AcqRel);
         self.unreadable.remove(addr, (len_bytes / self.block_size.bytes()) as u64);
         Ok(())
     }
@@ -331,13 +335,18 @@ impl Disk {
 
     /// Records the completion of a write to blocks whose allocation is only staged.
     pub(crate) fn note_staged_write(&self) {
-        self.staged_written.fetch_add(1, Ordering::AcqRel);
+        self.staged.fetch_max(self.written.load(Ordering::Acquire), Ordering::AcqRel);
+    }
+
+    /// Whether a power cut could lose a completed write, other than an expendable one.
+    pub(crate) fn has_unflushed_writes(&self) -> bool {
+        self.flushed.load(Ordering::Acquire) < self.written.load(Ordering::Acquire)
     }
 
     /// Flushes the writes that [`Disk::note_staged_write`] has recorded. If their transaction was dropped, a peer may
     /// allocate the blocks next.
     pub(crate) async fn flush_staged_writes(&self) -> Result<(), FsError> {
-        if self.staged_flushed.load(Ordering::Acquire) < self.staged_written.load(Ordering::Acquire) {
+        if self.flushed.load(Ordering::Acquire) < self.staged.load(Ordering::Acquire) {
             self.flush().await?;
         }
         Ok(())
@@ -350,6 +359,7 @@ impl Disk {
         let write = self.device.write_zeroes(self.offset(addr), len_bytes);
         let written = self.meter.measure(&self.meter.writes, usize::try_from(len_bytes).unwrap_or(usize::MAX), write);
         written.await.map_err(|error| self.withdraw(error))?;
+        self.written.fetch_add(1, Ordering::AcqRel);
         self.unreadable.remove(addr, count);
         Ok(())
     }
@@ -360,9 +370,9 @@ impl Disk {
     /// `Device`, `Withdrawn`.
     pub(crate) async fn flush(&self) -> Result<(), FsError> {
         self.health.check()?;
-        let staged = self.staged_written.load(Ordering::Acquire);
+        let written = self.written.load(Ordering::Acquire);
         self.meter.measure(&self.meter.flushes, 0, self.device.flush()).await.map_err(|error| self.withdraw(error))?;
-        self.staged_flushed.fetch_max(staged, Ordering::AcqRel);
+        self.flushed.fetch_max(written, Ordering::AcqRel);
         Ok(())
     }
 

@@ -31,6 +31,12 @@ mutant::declare! {
         HeadersOutOfOrder,
         /// The header of a transaction moves the tail past the previous one, which was in flight when it was sealed.
         TailPassesSealed,
+        /// Recovery completes a record that does not match its summary.
+        SummaryUnverified,
+        /// A summary does not cover the ordered data.
+        SummaryOmitsData,
+        /// A record gets a summary although earlier writes are not flushed.
+        SummaryOmitsEarlierWrites,
         /// Log space is used again before the header that moves the tail is durable.
         TailMovedEarly,
         /// Free log space is computed without regard to the tail.
@@ -155,6 +161,12 @@ mutant::declare! {
         ReceiptIgnored,
         /// A requester reads the receipts of a journal whose glock is not free.
         ReceiptReadBeforeReplay,
+        /// Recovery does not look for a record without a header.
+        SummaryIgnored,
+        /// A record gets a summary although the journal is marked clean.
+        SummaryAfterCleanHeader,
+        /// The data of a recoverable transaction is overwritten before its header is durable.
+        CoveredDataOverwritten,
     }
 
     /// Correct behaviour that makes rare paths frequent.
@@ -166,6 +178,17 @@ mutant::declare! {
 
 thread_local! {
     static JOURNAL_BLOCKS: Cell<Option<u32>> = const { Cell::new(None) };
+    static SUMMARIZES_ALL: Cell<bool> = const { Cell::new(false) };
+}
+
+/// Makes this thread give each log record a summary if it can, as if a peer awaited it.
+pub fn summarize_all(is_enabled: bool) {
+    SUMMARIZES_ALL.set(is_enabled);
+}
+
+/// The argument of [`summarize_all`]; always false in a release build.
+pub(crate) fn summarizes_all() -> bool {
+    cfg!(debug_assertions) && SUMMARIZES_ALL.get()
 }
 
 /// Makes this thread use only so many blocks of each journal, and allocate and free in small steps. The log then wraps

@@ -438,7 +438,14 @@ impl<'v> Stage<'v> {
     /// commits, because its metadata (a new block, a larger size) depends on it. A block that is ordered stays ordered.
     pub(crate) fn put_data(&mut self, addr: BlockAddr, image: BlockImage, ordered: bool) {
         let ordered = ordered || self.data.get(&addr).is_some_and(|before| before.ordered);
-        self.data.insert(addr, DataBlock { ino: self.owner, addr, image, ordered });
+        self.data.insert(addr, DataBlock { ino: self.owner, addr, used_bytes: image.len(), image, ordered });
+    }
+
+    /// Records that the file ends after `used_bytes` of the data just staged at `addr`.
+    pub(crate) fn note_end_of_file(&mut self, addr: BlockAddr, used_bytes: usize) {
+        if let Some(block) = self.data.get_mut(&addr) {
+            block.used_bytes = used_bytes;
+        }
     }
 
     /// Whether the owner's file data at `addr` is newer in this stage or in the cache than on the disk.

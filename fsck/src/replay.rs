@@ -47,7 +47,8 @@ pub(crate) fn journal(disk: &Disk<'_>, journal: &LocatedJournal, first: u64, now
         now,
     };
     let head = journal.head.filter(|head| head.header == last && !journal.is_inferred());
-    let replayed = head.and_then(|head| block_on(async { recovery.apply(&recovery.inspect(head).await?).await }).ok());
+    let replay = async |head| recovery.apply(&recovery.inspect(recovery.settle(head).await?).await?).await;
+    let replayed = head.and_then(|head| block_on(replay(head)).ok());
     let action = match replayed {
         Some(replayed) => {
             Action::new(Risk::Routine, "replay-journal", format!("replay journal {jid} ({} block(s))", replayed.blocks))

@@ -172,8 +172,9 @@ class Run:
         if crates := tools.absent(crate for crate, pattern in tools.TEST_CRATES.items() if has(pattern)):
             tools.install_crates(crates, self.tools)
         *_, unsupported, previous = released_commits()
-        for commit, users in ((unsupported, "unsupported_release_"), (previous, ".*_release")):
-            if has(f"compatibility::{users}") and f"LUNFS_{commit.upper()}_BIN" not in os.environ:
+        of_previous = "compatibility::.*_release|foreign_tools::.*_release"
+        for commit, users in ((unsupported, "compatibility::unsupported_release_"), (previous, of_previous)):
+            if has(users) and f"LUNFS_{commit.upper()}_BIN" not in os.environ:
                 stage.require(["tests/runner/build-release", commit])
         if any(batch.kernel for batch in self.batches) and not guest.obstacle():
             stage.require([guest.LAUNCHER, "--install"])

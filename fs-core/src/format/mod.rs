@@ -8,7 +8,7 @@
 //! | 4 dinode | [`dinode`] |
 //! | 5 indirect, 7 journaled data (directory hash tables) | [`indirect`] |
 //! | 6 directory leaf, and the entries in it | [`dirent`] |
-//! | 8 log header, 9 log descriptor, 12 log continuation | [`log`] |
+//! | 8 log header, 9 log descriptor, 12 log continuation | [`log`], `summary` |
 //! | 10 extended attributes, 11 their values | [`xattr`] |
 //! | 14 quota changes, and the small system files | [`system_files`] |
 //! | lunfs's own records before the superblock | [`marker`], [`repair_state`] |
@@ -28,6 +28,7 @@ pub(crate) mod orphan_groups;
 pub(crate) mod receipt;
 pub mod repair_state;
 pub mod rgrp;
+pub(crate) mod summary;
 pub mod superblock;
 pub mod system_files;
 pub mod xattr;

@@ -17,7 +17,7 @@ const _: () = assert!(log::HEADER_BYTES + FROM_END <= 512);
 
 #[derive(FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C)]
-struct RawOrphanGroups {
+pub(super) struct RawOrphanGroups {
     magic: [u8; 8],
     shift: U32,
     count: U32,
@@ -55,20 +55,28 @@ impl OrphanGroups {
     /// Parses the list in a valid log header.
     pub(crate) fn parse(block: &[u8]) -> Option<Self> {
         let (raw, _) = RawOrphanGroups::ref_from_prefix(block.get(block.len().checked_sub(FROM_END)?..)?).ok()?;
+        Self::from_raw(raw)
+    }
+
+    pub(super) fn from_raw(raw: &RawOrphanGroups) -> Option<Self> {
         let entries = raw.entries.get(..raw.count.get() as usize)?.iter().map(|entry| entry.get());
         (raw.magic == MAGIC && raw.shift.get() <= u32::BITS)
             .then(|| Self { shift: raw.shift.get(), entries: entries.collect() })
     }
 
-    /// Adds the list to a finished log header.
-    pub(crate) fn write_to(&self, block: &mut [u8]) {
+    pub(super) fn to_raw(&self) -> RawOrphanGroups {
         let mut raw = RawOrphanGroups { magic: MAGIC, shift: self.shift.into(), ..RawOrphanGroups::new_zeroed() };
         for (to, entry) in raw.entries.iter_mut().zip(&self.entries) {
             to.set(*entry);
             raw.count += 1;
         }
+        raw
+    }
+
+    /// Adds the list to a finished log header.
+    pub(crate) fn write_to(&self, block: &mut [u8]) {
         let at = block.len().saturating_sub(FROM_END);
-        raw.write_to_prefix(block.get_mut(at..).unwrap_or_default()).ok();
+        self.to_raw().write_to_prefix(block.get_mut(at..).unwrap_or_default()).ok();
         log::update_checksums(block);
     }
 }

@@ -26,8 +26,12 @@ impl Fs {
     /// Takes over the in-use mark: it stays until the last node has unmounted. `is_in_use`, if given, sets or clears
     /// it now. This has no effect during an unmount, or unless the mount [may write](Fs::may_write_device).
     ///
+    /// Peers get early replies only after this call has found the mark. That ends when a peer writes the superblock,
+    /// so the host repeats the call periodically.
+    ///
     /// # Errors
-    /// `Unanswered` if a failed node blocks a glock; `Device`, `Withdrawn`. A failed write makes the node withdraw.
+    /// `Unanswered` if a failed node blocks a glock or needs the mark for its recovery; `Device`, `Withdrawn`. A
+    /// failed write makes the node withdraw.
     pub fn hold_in_use_mark(&self, is_in_use: Option<bool>) -> OpFuture<'_, ()> {
         Box::pin(async move {
             let mut clears_mark = self.clears_mark.lock().await;

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use block::device::BlockDevice;
 use futures_util::FutureExt;
-use futures_util::future::{Either, join, select};
+use futures_util::future::{Either, join3, select};
 use tokio::sync::watch;
 
 use super::{Fs, MountOptions, OpFuture, shipping};
@@ -61,7 +61,8 @@ impl Fs {
         boxed(move || async move {
             let share = async {
                 let serve = pin!(demote::serve(&self.volume, self.stop_demoting.notified()));
-                let others = pin!(join(node_glock::reacquire(&self.volume), self.serve_calls()));
+                let flushes = self.volume.journal.serve_detached_flushes();
+                let others = pin!(join3(node_glock::reacquire(&self.volume), self.serve_calls(), flushes));
                 if let Either::Right((_, serve)) = select(serve, others).await {
                     serve.await;
                 }

@@ -543,7 +543,9 @@ impl Glocks {
 
 /// Whether the glock stays out of the idle queue, because the code that uses it decides when to demote it.
 fn is_demoted_explicitly(name: Name) -> bool {
-    matches!(name.kind, Kind::Iopen | Kind::Journal) || name.as_node().is_some() || name == Name::IN_USE
+    matches!(name.kind, Kind::Iopen | Kind::Journal)
+        || name.as_node().is_some()
+        || [Name::IN_USE, Name::SUPERBLOCK].contains(&name)
 }
 
 /// An operation that waits in the queue of a glock.

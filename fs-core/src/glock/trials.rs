@@ -1,6 +1,6 @@
 //! Chooses between shipping and turns by the result of turns.
 //!
-//! A shipped change takes two to three write latencies of the disk. With turns, a node runs at full speed for its share
+//! A shipped change takes one to two write latencies of the disk. With turns, a node runs at full speed for its share
 //! of the time, so on four nodes a turn must make about one change in each write latency. Such a turn is *busy*.
 //!
 //! Only a turn shows whether it is busy, because its operations may have to move further glocks. A node therefore

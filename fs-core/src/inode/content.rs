@@ -242,6 +242,9 @@ async fn write_blocks(stage: &mut Stage<'_>, dinode: &mut Dinode, offset: u64, d
             let by_option = stage.volume().options.data == DataOrder::Ordered && (extent.fresh || longer);
             // A block that this transaction has unstuffed stays ordered, regardless of this argument.
             put(stage, dinode, addr, image, by_option || keeps_zeroes);
+            if !whole && to >= old_size {
+                stage.note_end_of_file(addr, usize::try_from(to - block_start).unwrap_or(usize::MAX));
+            }
         }
     }
     Ok(())

@@ -47,6 +47,8 @@ pub(crate) struct DataBlock {
     /// This transaction makes the block, or some of its bytes, part of the file. The data must reach the disk before
     /// the transaction does, or a crash would expose the block's previous content.
     pub ordered: bool,
+    /// No byte from this offset on is part of the file.
+    pub used_bytes: usize,
 }
 
 /// An addition to a slot of a quota change file. No other quota ID uses that slot.
@@ -127,11 +129,16 @@ pub(super) struct RunningTransaction {
     pub(super) freed: Vec<BitRun>,
     /// Dirty data that has to be on disk before this transaction is.
     pub(super) ordered: BTreeMap<BlockAddr, InodeNo>,
+    /// The blocks in which their file ends, with the bytes up to there. A summary covers only those, so that the next
+    /// append need not wait for the header.
+    pub(super) last_blocks: BTreeMap<BlockAddr, usize>,
     /// Logged blocks that this transaction has allocated. Until it commits, their location on the disk is unused.
     pub(super) allocated: BTreeSet<BlockAddr>,
     pub(super) pending: PendingChanges,
     /// The statfs counters have changed, so this transaction logs the node's `statfs_change` file.
     pub(super) has_statfs_change: bool,
+    /// A peer waits until this transaction is recoverable.
+    pub(super) is_awaited_by_peer: bool,
 }
 
 impl RunningTransaction {

@@ -192,6 +192,11 @@ impl Journal {
         for block in change.data {
             let fresh = state.dirty.entry(block.ino).or_default().insert(block.addr);
             state.dirty_runs.insert(block.addr);
+            if block.ordered && block.used_bytes < block.image.len() {
+                state.running.last_blocks.insert(block.addr, block.used_bytes);
+            } else {
+                state.running.last_blocks.remove(&block.addr);
+            }
             self.cache.replace(block.addr, block.image, fresh);
             if block.ordered {
                 state.running.ordered.insert(block.addr, block.ino);

@@ -63,6 +63,7 @@ pub(crate) const fn blocks_needed(block_size: BlockSize, metadata: usize, jdata:
 /// One block of the log.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum LogBlock {
+    Given(Vec<u8>),
     JdataDescriptor(Range<usize>),
     Jdata(usize),
     MetadataDescriptor(Range<usize>),
@@ -119,7 +120,12 @@ impl<'a> Encoder<'a> {
         Self { jid, block_size, metadata: sorted, jdata, revokes, blocks }
     }
 
-    /// How many log blocks these are; equal to [`blocks_needed`] for the same amounts.
+    /// Makes `block` the first one.
+    pub(crate) fn prepend(&mut self, block: Vec<u8>) {
+        self.blocks.insert(0, LogBlock::Given(block));
+    }
+
+    /// How many log blocks these are: [`blocks_needed`] for the same amounts, and those prepended.
     #[must_use]
     pub(crate) fn block_count(&self) -> usize {
         self.blocks.len()
@@ -131,6 +137,7 @@ impl<'a> Encoder<'a> {
         for block in self.blocks.get(range).unwrap_or_default() {
             let start = out.len();
             match block {
+                LogBlock::Given(block) => out.extend_from_slice(block),
                 LogBlock::Metadata(index) => out.extend_from_slice(&self.metadata[*index].image),
                 LogBlock::Jdata(index) => out.extend_from_slice(&self.jdata[*index].image),
                 _ => out.extend_from_slice(&ZEROES[..self.block_size.bytes()]),
@@ -143,7 +150,7 @@ impl<'a> Encoder<'a> {
     /// Completes `target`, which holds the image, or zeroes.
     fn render(&self, block: &LogBlock, target: &mut [u8]) {
         match block {
-            LogBlock::Metadata(_) => {}
+            LogBlock::Given(_) | LogBlock::Metadata(_) => {}
             LogBlock::Jdata(_) => {
                 // Escape it, so that a search for log headers cannot mistake file content for one.
                 if needs_escape(target) {

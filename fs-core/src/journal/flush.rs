@@ -15,12 +15,14 @@ use super::change::{LogClass, RunningTransaction};
 use super::encode::{self, Encoder, LogImage};
 use super::log::{CheckpointEntry, FlushedTransaction, Journal, SealedTransaction, State};
 use super::owner::{Owner, OwnerKind};
+use super::summarized::CoveredData;
 use super::writeback::DataBatch;
 use crate::alloc::rgrps::BitRun;
 use crate::disk::WRITES_MAX;
 use crate::error::FsError;
 use crate::format::log::{self, NewHeader, StatfsDelta};
 use crate::format::orphan_groups::OrphanGroups;
+use crate::format::summary::Summary;
 use crate::format::{dinode, meta, system_files};
 use crate::types::BlockAddr;
 
@@ -47,6 +49,8 @@ struct SealedRecord {
     revokes: Vec<BlockAddr>,
     freed: Vec<BitRun>,
     ordered: DataBatch,
+    /// If the record begins with a summary, the data that this covers.
+    covered: Option<CoveredData>,
     start: u32,
     header_position: u32,
     sequence: u64,
@@ -213,9 +217,13 @@ impl Journal {
                 return join(flush.begin_header(), self.write_header(&sealed)).await.1;
             }
             flush.begin_header().await;
+            // The previous header may have failed.
+            self.disk.health.check()?;
+            self.note_blocks_durable();
             self.write_header(&sealed).await
         };
         committed.await.inspect_err(|error| self.disk.health.withdraw(error))?;
+        self.note_header_durable();
         self.complete(sealed).await;
         flush.is_unfinished = false;
         self.written.notify_one();
@@ -266,18 +274,21 @@ impl Journal {
             self.add_to_batch(&mut ordered, &running.allocated, *addr, *ino);
         }
 
-        state.sealed.push_back(SealedTransaction { number, pending: running.pending, runs: running.runs, syncs });
+        let blocks = encode::blocks_needed(self.block_size(), metadata.len(), jdata.len(), revokes.len());
+        let covered = self.plan_summary(state, &running, blocks, &ordered);
+        let RunningTransaction { pending, runs, freed, .. } = running;
+        state.sealed.push_back(SealedTransaction { number, pending, runs, syncs, covered: covered.clone() });
         state.local_statfs_sealed = state.local_statfs;
         state.orphans_sealed = self.rgrps.orphans.groups();
-        let freed = running.freed;
-        let sealed = SealedRecord { number, metadata, jdata, revokes, freed, ordered, ..SealedRecord::default() };
+        let sealed = SealedRecord { number, metadata, jdata, revokes, freed, ordered, covered, ..Default::default() };
         Some(self.assign_position(state, header, sealed))
     }
 
     /// Assigns `sealed` the next position in the log, and fills in the values of its header.
     fn assign_position(&self, state: &mut State, header: HeaderReason, sealed: SealedRecord) -> SealedRecord {
-        let SealedRecord { number, metadata, jdata, revokes, .. } = &sealed;
-        let blocks = encode::blocks_needed(self.block_size(), metadata.len(), jdata.len(), revokes.len());
+        let SealedRecord { number, metadata, jdata, revokes, covered, .. } = &sealed;
+        let blocks = encode::blocks_needed(self.block_size(), metadata.len(), jdata.len(), revokes.len())
+            + usize::from(covered.is_some());
         let start = state.next;
         let header_position = self.map.advance(start, u32::try_from(blocks).unwrap_or(u32::MAX));
         state.next = self.map.advance(header_position, 1);
@@ -331,7 +342,11 @@ impl Journal {
 
     /// Writes the log blocks of a sealed transaction.
     async fn write_blocks(&self, sealed: &SealedRecord) -> Result<(), FsError> {
-        let encoder = Encoder::new(self.map.jid(), self.block_size(), &sealed.metadata, &sealed.jdata, &sealed.revokes);
+        let mut encoder =
+            Encoder::new(self.map.jid(), self.block_size(), &sealed.metadata, &sealed.jdata, &sealed.revokes);
+        if let Some(covered) = &sealed.covered {
+            encoder.prepend(self.summarize(sealed, covered, &encoder));
+        }
         let count = encoder.block_count();
         #[cfg(debug_assertions)]
         self.write_early(sealed).await?;
@@ -350,6 +365,21 @@ impl Journal {
             done += take;
         }
         Ok(())
+    }
+
+    /// The summary of a record whose other blocks `encoder` makes.
+    fn summarize(&self, sealed: &SealedRecord, covered: &CoveredData, encoder: &Encoder<'_>) -> Vec<u8> {
+        let mut logged = IoBuf::with_capacity(encoder.block_count() * self.block_size().bytes());
+        encoder.append(0..encoder.block_count(), &mut logged);
+        let contents: Vec<&[u8]> = [&*logged].into_iter().chain(covered.contents().map(|(_, bytes)| bytes)).collect();
+        let summary = Summary {
+            sequence: sealed.sequence,
+            local: sealed.local,
+            orphans: sealed.orphans.clone(),
+            blocks: u32::try_from(encoder.block_count()).unwrap_or(u32::MAX),
+            data: covered.extents.clone(),
+        };
+        summary.encode(self.map.jid(), self.block_size(), &contents)
     }
 
     /// For mutants: performs writes and discards before the header that they should follow.
@@ -463,6 +493,7 @@ impl Journal {
         }
         state.group.complete(syncs, self.env.monotonic(), state.pace.latency.unwrap_or_default());
         self.durable.store(sealed.number, Ordering::Release);
+        self.recoverable.fetch_max(sealed.number, Ordering::AcqRel);
         self.release_freed(state, &sealed.freed);
         drop(checkpoint);
     }

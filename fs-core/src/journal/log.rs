@@ -17,6 +17,7 @@
 //!   next transaction may be written meanwhile; its header then keeps the tail before the previous record.
 //!
 //! Correctness needs no background task: an operation that needs log space or durability does the work itself.
+//! Only a commit that outlasts its reply to a peer runs in the task that serves peers (`summarized.rs`).
 //! Operations wait for log space in order of arrival, so the first can get the whole log if it needs that.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -37,6 +38,7 @@ use super::pace::Pace;
 use super::pending::{PendingChange, PendingChanges};
 use super::replayable::Replayable;
 use super::runs::BlockRuns;
+use super::summarized::{CoveredData, DetachedFlushes};
 use super::sync::Syncs;
 use super::writeback::DataWriteLocks;
 use crate::alloc::rgrps::{BitRun, Rgrps};
@@ -51,7 +53,7 @@ use crate::types::env::Env;
 use crate::types::fast::HashMap;
 use crate::types::{BlockAddr, InodeNo};
 
-/// Blocks of the log that stay free for headers.
+/// Blocks of the log that stay free for headers and a summary.
 pub(super) const SLACK_BLOCKS: usize = 8;
 /// The number of dirty blocks at which writeback begins, and the size of its largest batch.
 pub(super) const DATA_BLOCKS_MAX: usize = 4096;
@@ -70,6 +72,8 @@ pub(super) struct SealedTransaction {
     pub(super) runs: BlockRuns,
     /// The syncs that have waited for it while it was running.
     pub(super) syncs: usize,
+    /// The data that its summary covers, while that summary is valid and the header is not durable.
+    pub(super) covered: Option<CoveredData>,
 }
 
 /// A transaction in the log. Of its `blocks`, `remaining` await their checkpoint.
@@ -118,6 +122,7 @@ pub(super) struct State {
     pub(super) pace: Pace,
     pub(super) group: CommitGroup,
     pub(super) syncs: Syncs,
+    pub(super) allows_summaries: bool,
 }
 
 impl State {
@@ -197,6 +202,9 @@ pub struct Journal {
     pub(super) space_queue: tokio::sync::Mutex<()>,
     /// Number of the last transaction that is durable.
     pub(super) durable: AtomicU64,
+    /// Number of the last transaction that would survive a crash, with its header or by its summary.
+    pub(super) recoverable: AtomicU64,
+    pub(super) detached: DetachedFlushes,
     /// Held by the demotion that writes blocks in place and revokes them.
     pub(super) revoking: tokio::sync::Mutex<()>,
     /// The number of completed writes of file data, and how many of them a device flush has covered.
@@ -273,6 +281,8 @@ impl Journal {
             batching: tokio::sync::Mutex::new(()),
             space_queue: tokio::sync::Mutex::new(()),
             durable: AtomicU64::new(0),
+            recoverable: AtomicU64::new(0),
+            detached: DetachedFlushes::default(),
             revoking: tokio::sync::Mutex::new(()),
             data_written: AtomicU64::new(0),
             data_flushed: AtomicU64::new(0),

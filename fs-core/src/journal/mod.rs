@@ -28,6 +28,8 @@ pub mod recover;
 pub(crate) mod replay;
 mod replayable;
 mod runs;
+pub(crate) mod settle;
+mod summarized;
 mod sync;
 mod unsynced;
 mod writeback;

@@ -18,6 +18,7 @@ impl Journal {
     /// Replaces clean blocks of file data, which the caller has locked. The next fsync or demotion flushes them.
     pub(crate) async fn overwrite_data(&self, addr: BlockAddr, data: IoBuf) -> Result<(), FsError> {
         let count = data.len() / self.block_size().bytes();
+        self.before_data_write(|covered, _| (addr.0..addr.0.saturating_add(count as u64)).contains(&covered.0)).await?;
         self.disk.write(addr, data, Durability::Cached).await?;
         // Invalidate after the write, because a prefetch may have read the old content meanwhile.
         for block in (addr.0..).take(count) {

@@ -1,7 +1,7 @@
 //! Replays a journal: writes its committed blocks in place, and then marks it clean.
 //!
 //! Invariants
-//! * Nothing is written before the whole log, from tail to head, has been validated.
+//! * Nothing is written in place before the whole log, from tail to head, has been validated.
 //! * The log itself is not changed until all its blocks are durable in place. A replay may therefore stop anywhere and
 //!   be restarted, by this node or another one.
 //! * No block is written twice. When a replay returns, even with an error, none of its writes is in flight. A caller
@@ -105,7 +105,8 @@ impl Log {
 }
 
 impl Recovery<'_> {
-    /// Validates the log that ends at `head`, which is not clean, and plans its replay. It writes nothing.
+    /// Validates the log that ends at `head`, which is not clean, and plans its replay. It writes nothing. A caller that
+    /// goes on to replay must pass the result of [`Self::settle`].
     ///
     /// # Errors
     /// `JournalChain`, `JournalTarget`, `Device`.
@@ -153,7 +154,7 @@ impl Recovery<'_> {
         // The log may have been read from the device's volatile cache. Make it durable first, or a power cut could
         // leave a partial replay and no log to complete it from.
         self.device.flush().await?;
-        let header = self.closing_header(head);
+        let header = self.header_after(head, self.journal.advance(head.header.blkno, 1));
         let orphans =
             super::head::orphan_groups(self.device, self.journal, head.header.blkno, head.header.sequence).await?;
         if mutant!(ReplayClosesFirst) {
@@ -180,20 +181,25 @@ impl Recovery<'_> {
         })
     }
 
-    /// Writes the header that closes the log. It keeps the stamp of `head`, so that the checksums can be restored.
-    async fn write_header(&self, header: &NewHeader, orphans: &OrphanGroups, head: &Head) -> Result<(), FsError> {
+    /// Writes a header durably, and returns its block. It keeps the stamp of `head`, so that the checksums can be
+    /// restored.
+    pub(super) async fn write_header(
+        &self,
+        header: &NewHeader,
+        orphans: &OrphanGroups,
+        head: &Head,
+    ) -> Result<IoBuf, FsError> {
         let size = self.journal.block_size();
         let mut block = IoBuf::zeroed(size.bytes());
         log::write_header(&mut block, header, self.checksums_hold || head.header.stamped);
         orphans.write_to(&mut block);
-        self.device.write(header.addr << size.shift(), block, Durability::Durable).await?;
+        let block = self.device.write(header.addr << size.shift(), block, Durability::Durable).await?;
         self.device.flush().await?;
-        Ok(())
+        Ok(block)
     }
 
-    /// The header that closes a log which ended at `head`.
-    fn closing_header(&self, head: &Head) -> NewHeader {
-        let blkno = self.journal.advance(head.header.blkno, 1);
+    /// The header at `blkno` that closes a log which ended at `head`.
+    pub(super) fn header_after(&self, head: &Head, blkno: u32) -> NewHeader {
         NewHeader {
             writer: Writer::SINGLE_NODE,
             jid: self.writer_jid,

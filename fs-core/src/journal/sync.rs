@@ -70,11 +70,19 @@ impl Journal {
         self.sync_from(ino, Scope::Content).await
     }
 
-    /// Makes the content of an inode durable for a peer that has read it. The commit waits for no group, because the
-    /// reader does not sync in a loop.
+    /// Makes the content of an inode recoverable for a peer that has read it. The commit waits for no group, because
+    /// the reader does not sync in a loop.
     pub(crate) async fn sync_inode_for_reader(&self, ino: InodeNo) -> Result<(), FsError> {
         self.sync_if_shared_memory(ino).await?;
-        self.write_and_commit(ino, Scope::Content).await
+        if let Some(number) = self.order_data(ino, Scope::Content) {
+            self.make_recoverable(number).await?;
+            // As in `sync_from`.
+            if self.is_recoverable(number) {
+                return self.flush_data().await;
+            }
+        }
+        self.make_recoverable(self.write_for_sync(ino, Scope::Content).await?).await?;
+        self.flush_data().await
     }
 
     /// If the sync needs the running transaction and the inode has little dirty data, makes that data ordered, so that
@@ -102,13 +110,14 @@ impl Journal {
                 return self.flush_data().await;
             }
         }
-        self.write_and_commit(ino, scope).await
-    }
-
-    async fn write_and_commit(&self, ino: InodeNo, scope: Scope) -> Result<(), FsError> {
-        self.write_data(Some(ino)).await?;
-        let number = self.state.lock().uncommitted(owner_of(ino), |entry| entry.scope >= scope);
+        let number = self.write_for_sync(ino, scope).await?;
         self.flush(if mutant!(FsyncBeforeCommit) { 0 } else { number }).await?;
         self.flush_data().await
+    }
+
+    /// Writes the inode's data, and returns the last uncommitted transaction with a change of at least `scope`.
+    async fn write_for_sync(&self, ino: InodeNo, scope: Scope) -> Result<u64, FsError> {
+        self.write_data(Some(ino)).await?;
+        Ok(self.state.lock().uncommitted(owner_of(ino), |entry| entry.scope >= scope))
     }
 }

@@ -46,8 +46,14 @@ pub(super) struct DataBatch {
 }
 
 impl DataBatch {
-    fn data(&self) -> impl Iterator<Item = (BlockAddr, &BlockImage, InodeNo)> {
+    pub(super) fn data(&self) -> impl Iterator<Item = (BlockAddr, &BlockImage, InodeNo)> {
         self.blocks.iter().zip(&self.owners).filter_map(|((addr, image), ino)| Some((*addr, image, (*ino)?)))
+    }
+
+    /// Whether the batch writes block `addr` with another start than `bytes`.
+    fn changes(&self, addr: BlockAddr, bytes: &[u8]) -> bool {
+        let found = self.blocks.binary_search_by_key(&addr, |(addr, _)| *addr).ok().and_then(|at| self.blocks.get(at));
+        found.is_some_and(|(_, image)| !image.starts_with(bytes))
     }
 }
 
@@ -202,6 +208,7 @@ impl Journal {
         if batch.blocks.is_empty() {
             return Ok(());
         }
+        self.before_data_write(|addr, bytes| batch.changes(addr, bytes)).await?;
         self.disk.write_sorted(&batch.blocks, depth).await?;
         // Count the write first: a sync that finds a block clean must see that it may still need a device flush.
         self.data_written.fetch_add(1, Ordering::AcqRel);

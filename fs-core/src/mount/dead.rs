@@ -72,7 +72,8 @@ impl Journals {
         Ok(Self { disk, found, marker })
     }
 
-    /// The journal that `writer` has left dirty, if there is one. Nothing is changed.
+    /// The journal that `writer` has left dirty, if there is one. This [settles](Recovery::settle) its last record,
+    /// so `writer` must be fenced.
     ///
     /// # Errors
     /// `JournalChain`, `JournalTarget`, `Device`.
@@ -80,7 +81,8 @@ impl Journals {
         for map in &self.found.maps {
             let head = head::find(&**self.disk.device(), map).await?;
             if head.header.writer == writer && !head.header.is_clean() {
-                let log = self.recovery(map, Timestamp { sec: 0, nsec: 0 }).inspect(head).await?;
+                let recovery = self.recovery(map, Timestamp { sec: 0, nsec: 0 });
+                let log = recovery.inspect(recovery.settle(head).await?).await?;
                 return Ok(Some(DirtyJournal { map, log }));
             }
         }

@@ -6,7 +6,9 @@
 //!   clears the mark only under the exclusive glock, so a node that mounts meanwhile waits and sets it again.
 //! * A node unlocks that glock before it tries to get it exclusively. Of several nodes that unmount at once, the last
 //!   therefore succeeds.
-//! * Nothing in lunfs depends on the mark, and a superblock that is not valid is never written.
+//! * The mark stays while a log record has a summary instead of its header. A node writes summaries only while it holds
+//!   [`Name::SUPERBLOCK`], and the journals show those of failed nodes.
+//! * A superblock that is not valid is never written.
 
 use std::sync::Arc;
 
@@ -19,7 +21,7 @@ use crate::disk::Disk;
 use crate::error::FsError;
 use crate::format::superblock::{self, Superblock};
 use crate::glock::service::{Mode, Name};
-use crate::journal::head;
+use crate::journal::{head, settle};
 use crate::volume::Volume;
 
 /// Reads the superblock of a mounted volume. `None` if another program has erased it, or has changed more than the
@@ -35,11 +37,29 @@ pub(crate) async fn read(volume: &Volume) -> Result<Option<Superblock>, FsError>
 /// Keeps the unmounts of peers from clearing the mark, and sets it to `is_in_use` if that is given.
 pub(crate) async fn hold(volume: &Volume, is_in_use: Option<bool>) -> Result<(), FsError> {
     drop(volume.glocks.lock(Name::IN_USE, Mode::Shared).await?);
-    let Some(is_in_use) = is_in_use else { return Ok(()) };
+    if let Some(is_in_use) = is_in_use {
+        set(volume, is_in_use).await?;
+    }
+    if volume.glocks.is_shared() && !volume.journal.allows_summaries() {
+        let _superblock = volume.glocks.lock(Name::SUPERBLOCK, Mode::Shared).await?;
+        if read(volume).await?.is_some_and(|found| found.is_in_use) {
+            volume.journal.allow_summaries();
+        }
+    }
+    Ok(())
+}
+
+async fn set(volume: &Volume, is_in_use: bool) -> Result<(), FsError> {
     if read(volume).await?.is_none_or(|found| found.is_in_use == is_in_use) {
         return Ok(());
     }
     let _superblock = volume.glocks.lock(Name::SUPERBLOCK, Mode::Exclusive).await?;
+    if !is_in_use {
+        volume.journal.forbid_summaries().await?;
+        if has_unsettled_record(volume).await? {
+            return Err(FsError::Unanswered);
+        }
+    }
     let addr = Superblock::addr(volume.block_size());
     let mut block = volume.disk.read(addr, 1).await?;
     if Superblock::parse(&block).is_ok_and(|found| found.is_same_volume(&volume.superblock)) {
@@ -47,6 +67,17 @@ pub(crate) async fn hold(volume: &Volume, is_in_use: Option<bool>) -> Result<(),
         volume.disk.write(addr, block, Durability::Durable).await?;
     }
     Ok(())
+}
+
+/// Whether a failed node has left a summary without a header.
+async fn has_unsettled_record(volume: &Volume) -> Result<bool, FsError> {
+    let device = &**volume.disk.device();
+    for journal in find_journals(&volume.disk, &volume.superblock).await?.maps {
+        if settle::summary_after(device, &journal, &head::find(device, &journal).await?).await?.is_some() {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }
 
 /// Clears the mark if no other node has the volume mounted. This node has closed its journal.

@@ -255,7 +255,7 @@ async fn recover_journals(
             writer_jid: 0,
             now: env.now(),
         };
-        let log = recovery.inspect(head).await?;
+        let log = recovery.inspect(recovery.settle(head).await?).await?;
         let replayed = recovery.apply(&log).await?;
         tracing::warn!(
             journal = journal.jid(),

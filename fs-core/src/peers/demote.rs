@@ -192,6 +192,9 @@ async fn write_back_and_demote(
     if name.is_stripe() && lock.granted() == Mode::Exclusive {
         deferred::flush_writes(volume).await?;
     }
+    if name == Name::SUPERBLOCK && keep == Mode::Unlocked {
+        volume.journal.forbid_summaries().await?;
+    }
     match name.kind {
         Kind::Inode => {
             let ino = InodeNo::new(name.number).ok_or(FsError::Bug("demote request for an invalid inode number"))?;

@@ -334,6 +334,7 @@ async fn fill(fs: &Fs, free: u64) -> Result<(), FsError> {
 /// Runs and records the workload. The error describes a wrong result of the filesystem.
 pub(crate) async fn record(plan: &Plan) -> Result<Recording, String> {
     fs_core::mutants::shorten_journals(plan.journal_blocks);
+    fs_core::mutants::summarize_all(plan.seed.is_multiple_of(3));
     let (base, roots) = prepare(plan).await.map_err(|error| format!("preparing the volume: {error}"))?;
     let mut rng = Rng::new(plan.seed ^ 0x5eed);
     let (mut first, mut rest) = (Vec::new(), Vec::new());

@@ -1,4 +1,4 @@
-//! A read-only view of a volume as it would be after journal replay.
+//! A read-only view of a volume as it would be after journal replay. Like an image, it lacks a record without a header.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -8,6 +8,7 @@ use std::ops::Range;
 
 use fs_core::format::dinode::{self, RawDinode, flags};
 use fs_core::format::dirent::{DIRENT_HEADER_BYTES, LEAF_HEADER_BYTES, RawDirent};
+use fs_core::format::log;
 use fs_core::format::meta::{self, BlockKind, RawMetaHeader};
 use fs_core::format::xattr::{self, Namespace, RawXattrHeader};
 use fs_core::format::{marker, superblock};
@@ -59,6 +60,10 @@ impl Scrubber<'_> {
         copy.keep(0..meta::HEADER_BYTES);
         match kind {
             BlockKind::SUPERBLOCK => copy.keep(0..superblock::SIZE_BYTES),
+            // A descriptor without entries may hold a summary, whose checksum depends on file content.
+            BlockKind::LOG_DESCRIPTOR if log::parse_descriptor(copy.from).is_some_and(|(.., count)| count == 0) => {
+                copy.keep(0..log::DESCRIPTOR_BYTES);
+            }
             BlockKind::RGRP
             | BlockKind::RGRP_BITMAP
             | BlockKind::LOG_HEADER

@@ -51,8 +51,8 @@ pub enum Output {
     },
     /// Keep streams to exactly these members, at these addresses. A peer without an address will connect to this node.
     Peers(Vec<(NodeId, Vec<SocketAddrV6>)>),
-    /// Read the victim's journal without changing it, then reply with [`Input::Scanned`]. The victim is fenced, and no
-    /// other node recovers it.
+    /// Read the victim's journal and settle its last record, then reply with [`Input::Scanned`]. The victim is fenced,
+    /// and no other node recovers it. The scan's writes must end as those of a replay must.
     Scan {
         /// The failed node that wrote the journal.
         victim: cluster::id::NodeId,

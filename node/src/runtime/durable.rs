@@ -86,7 +86,7 @@ impl Durable {
     }
 }
 
-/// Passes each new [`Durable`] to the frontend, before a program can depend on the write that it describes.
+/// Passes each new [`Durable`] to the frontend, before a sync can depend on the write that it describes.
 pub(super) struct DurableTracker {
     frontend: Arc<dyn Frontend>,
     last: Mutex<Option<Durable>>,

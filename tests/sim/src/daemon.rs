@@ -1,7 +1,7 @@
 //! A simulated daemon without FUSE: it joins the cluster, mounts, serves a workload, unmounts and leaves.
 
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use block::device::BlockDevice;
@@ -92,7 +92,18 @@ pub(super) async fn mount(process: &Arc<Process>, node: &ClusterNode) -> Result<
     sim.count("mounts");
     process.check_invariants_of(&fs);
     process.clock.spawn_boxed(Arc::clone(&fs).background());
+    process.clock.spawn(keep_in_use_mark(Arc::clone(process), Arc::downgrade(&fs)));
     Ok(fs)
+}
+
+/// Sets the mark as a real daemon does. At times it clears it, as for a node of the previous release.
+async fn keep_in_use_mark(process: Arc<Process>, fs: Weak<Fs>) {
+    while let Some(fs) = fs.upgrade() {
+        // Faults make this fail, and the workload reports those.
+        fs.hold_in_use_mark(Some(!process.sim.chance(3))).await.ok();
+        drop(fs);
+        process.sim.sleep(SECOND).await;
+    }
 }
 
 /// Ready when the daemon has to end.

@@ -1,5 +1,7 @@
 //! Scripted scenarios of a node that ships its operations to another. Each returns its violation.
 
+pub mod summaries;
+
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -62,6 +64,9 @@ fn play_with<F: Future<Output = Verdict> + Send>(
         let _others = if is_late { vec![Node::mount(&sim, 2).await, Node::mount(&sim, 3).await] } else { Vec::new() };
         let requester = Node::mount(&sim, 1).await;
         [&server, &requester].iter().for_each(|node| node.process.check_invariants_of(&node.fs));
+        for node in [&server, &requester] {
+            node.fs.hold_in_use_mark(Some(true)).await.unwrap();
+        }
         script(Pair { sim, server, requester }).await.map_err(str::to_owned)
     })
 }
@@ -271,7 +276,8 @@ pub fn crash_after_a_replacement_was_seen(delay: Micros) -> Option<String> {
         if server.mknod(empty, b"file", 0o100_644, (0, 0), ROOT).await.is_ok() {
             return Ok(());
         }
-        inject(&pair.sim, Fault::Kill, 0, 0);
+        // After a kill, the writes in flight would still complete the record.
+        inject(&pair.sim, Fault::Reboot, 0, 0);
         inject(&pair.sim, Fault::Kill, 1, 0);
         require(witness.fs.lookup(dir, b"new").await.is_err(), "a program has seen a change that is undone")
     })

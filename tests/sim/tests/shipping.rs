@@ -1,11 +1,13 @@
 //! Shipped operations: scripted failures at each step, the rules of local calls, and the mutants that they detect.
 
+use lunfs_sim::shipping::summaries::{self, Beside, crash_before_the_header};
 use lunfs_sim::shipping::{self, Chmod, Failure, Sequence, crash_after_two_changes, fault_during_a_change};
 use test_kit::witnesses::{Detector, seed_of};
 
 type Script = fn() -> Option<String>;
 
-const SCRIPTS: [(&str, Script); 26] = [
+const SCRIPTS: [(&str, Script); 27] = [
+    ("writes before a change counts", summaries::writes_before_a_change_counts),
     ("crash after a lookup", shipping::crash_after_a_lookup),
     ("crash after an append was read", || shipping::crash_after_a_read(false)),
     ("crash after an overwrite was read", || shipping::crash_after_a_read(true)),
@@ -37,6 +39,19 @@ const SCRIPTS: [(&str, Script); 26] = [
 /// The three changes take about 10 ms.
 fn delays() -> impl Iterator<Item = u64> {
     (0..12_000).step_by(500)
+}
+
+/// The header's write takes up to 1 ms.
+fn crashes_before_the_header() -> impl Iterator<Item = (Beside, u64)> {
+    let cases = [Beside::Nothing, Beside::Thaw, Beside::Append, Beside::Overwrite, Beside::CachedOverwrite];
+    cases.into_iter().flat_map(|beside| (0..800).step_by(50).map(move |delay| (beside, delay)))
+}
+
+#[test]
+fn a_change_that_was_seen_survives_without_its_header() {
+    for (beside, delay) in crashes_before_the_header() {
+        assert_eq!(crash_before_the_header(beside, delay), None, "{beside:?} after {delay} µs");
+    }
 }
 
 #[test]
@@ -76,12 +91,17 @@ fn every_mutant_is_detected() {
     let detector = Detector {
         candidates: |_| {
             let timed = ["crash", "pause"].map(|kind| delays().map(move |delay| format!("{kind} after {delay}")));
-            SCRIPTS.iter().map(|(name, _)| (*name).to_owned()).chain(timed.into_iter().flatten()).collect()
+            let headers = crashes_before_the_header().map(|(beside, delay)| format!("{beside:?} after {delay}"));
+            let scripts = SCRIPTS.iter().map(|(name, _)| (*name).to_owned());
+            scripts.chain(timed.into_iter().flatten()).chain(headers).collect()
         },
         run: |_, candidate| match (seed_of(candidate, "crash after"), seed_of(candidate, "pause after")) {
             (Some(delay), _) => fault_during_a_change(Failure::Crash, delay),
             (_, Some(delay)) => fault_during_a_change(Failure::Pause, delay),
-            _ => SCRIPTS.iter().find(|(name, _)| *name == candidate)?.1(),
+            _ => match crashes_before_the_header().find(|(it, delay)| format!("{it:?} after {delay}") == candidate) {
+                Some((beside, delay)) => crash_before_the_header(beside, delay),
+                None => SCRIPTS.iter().find(|(name, _)| *name == candidate)?.1(),
+            },
         },
     };
     lunfs_sim::prepare();

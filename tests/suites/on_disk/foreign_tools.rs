@@ -5,8 +5,14 @@
 use std::fs::File;
 use std::io::Write;
 use std::os::unix::fs::{FileExt, MetadataExt};
+use std::sync::Arc;
 use std::time::Duration;
 
+use block::device::{BlockDevice, Durability, IoBuf};
+use block::mem::MemDevice;
+use fs_core::format::log::parse_any_header;
+use fs_core::fs::{Fs, MountOptions};
+use fs_core::types::attr::{Caller, WriteFlags};
 use lunfs_tests::command::{Outcome, bash, until};
 use lunfs_tests::detached::Detached;
 use lunfs_tests::mount::{Mount, detach, expect_evictions};
@@ -73,6 +79,26 @@ impl Disk {
         node.kill();
         detach(&self.scratch.path("one"));
         self.assert_refused_by_gfs2();
+    }
+
+    /// Leaves the file `synced` in a dirty journal whose records have summaries. The volume has no in-use mark.
+    async fn crash_with_summaries(&self, has_last_header: bool) {
+        let content = std::fs::read(self.volume.image()).unwrap();
+        let device = Arc::new(MemDevice::new(content.len() as u64));
+        device.write(0, IoBuf::copied_from(&content), Durability::Durable).await.unwrap();
+        fs_core::mutants::summarize_all(true);
+        let fs = Fs::mount(device.clone(), MountOptions::default(), Arc::new(node::linux::clock::Clock)).await.unwrap();
+        for name in ["first", "second", "synced"] {
+            let file = fs.mknod(fs.root(), name.as_bytes(), 0o100_644, (0, 0), Caller::default()).await.unwrap().ino;
+            fs.write(file, 0, b"kept".to_vec(), WriteFlags::default(), Caller::default()).await.unwrap();
+            fs.fsync(file).await.unwrap();
+        }
+        let mut content = device.read(0, IoBuf::zeroed(content.len())).await.unwrap();
+        let dirty = |block: &[u8]| parse_any_header(block).filter(|it| !it.is_clean()).map(|it| it.sequence);
+        if !has_last_header {
+            content.chunks_mut(BLOCK_BYTES.try_into().unwrap()).max_by_key(|block| dirty(block)).unwrap().fill(0);
+        }
+        std::fs::write(self.volume.image(), &*content).unwrap();
     }
 
     #[track_caller]
@@ -257,4 +283,25 @@ fn an_erased_superblock_is_reported_and_nothing_is_lost() {
     assert_eq!(disk.sh("wipefs $disk").ok().stdout, "", "the unmount has written the superblock");
     disk.sh("lunfs fsck -y $disk").status_is(&[1]);
     disk.assert_at_rest_with_the_synced_file();
+}
+
+#[tokio::test]
+async fn summaries_complete_a_record_and_disturb_neither_gfs2_nor_an_older_release() {
+    let (commit, _) = *released::ALL.iter().rfind(|(_, version)| *version < "0.6").unwrap();
+    let previous_release = format!("{} fsck -y $disk || [ $? = 1 ]", released::program(commit).display());
+    for (has_last_header, replay) in [
+        (true, "fsck.gfs2 -y $disk || [ $? = 1 ]"),
+        (true, &previous_release),
+        (false, "lunfs fsck -y $disk || [ $? = 1 ]"),
+        // An image has no checksum of file content. The mount below replays the original.
+        (false, "lunfs image save $disk saved; lunfs image restore saved copy; [ $(grep -ca lunfssum copy) = 0 ]"),
+    ] {
+        let _step = step(replay);
+        let disk = Disk::new("summaries");
+        disk.crash_with_summaries(has_last_header).await;
+        disk.sh("grep -qa lunfssum $disk").ok();
+        let said = disk.sh(replay).ok().text();
+        assert!(!said.contains("corrupt") && !said.contains("salvage"), "{replay}: {said}");
+        disk.assert_at_rest_with_the_synced_file();
+    }
 }

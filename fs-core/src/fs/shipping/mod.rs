@@ -1,7 +1,8 @@
 //! Ships operations on a contended inode to the node that holds its glock, instead of moving the glock.
 //!
 //! The *requester* sends a *call*. The *server* runs the ordinary operation under its own glocks, and replies after a
-//! commit that all concurrent calls share. `glock/routes.rs` decides when a node ships.
+//! commit that all concurrent calls share. `glock/routes.rs` decides when a node ships. Here a transaction counts as
+//! committed and durable once it is recoverable, which can be before its header (`journal/summarized.rs`).
 //!
 //! Invariants
 //! * A reply depends on no uncommitted change of a directory entry, and a change is durable before its reply. The

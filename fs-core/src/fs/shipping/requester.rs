@@ -179,7 +179,7 @@ impl Fs {
         let send = |server| async move {
             let _timer = volume.glocks.contention().shipped_call(Name::inode(ino));
             // The server makes this change durable at once, so it would overtake the node's earlier ones.
-            journal.flush(earlier).await?;
+            journal.make_recoverable(earlier).await?;
             self.send_change(server, (ino, change), caller, slot_number).await
         };
         let replied = self.call_server((remote, &change), send).await;

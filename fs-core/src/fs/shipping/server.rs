@@ -148,7 +148,7 @@ impl Fs {
             }
         }
         if !mutant!(ShippedLookupBeforeCommit) {
-            self.volume.journal.flush(transaction).await?;
+            self.volume.journal.make_recoverable(transaction).await?;
         }
         Ok(reply)
     }
@@ -285,10 +285,10 @@ impl Fs {
         }
     }
 
-    /// Returns whether the commit has succeeded.
+    /// Returns whether the transaction has become recoverable.
     async fn commit_served(&self, transaction: u64) -> bool {
         let awaited = if mutant!(ShippedChangeBeforeCommit) { 0 } else { transaction };
-        let committed = self.volume.journal.flush(awaited).await;
+        let committed = self.volume.journal.make_recoverable(awaited).await;
         self.volume.glocks.end_served_commit(transaction, committed.is_ok());
         self.handle_error(&committed);
         committed.is_ok()
@@ -325,7 +325,7 @@ impl Fs {
             result => return result.map(|()| Reply::Refused),
         };
         let journal = &self.volume.journal;
-        journal.flush(inodes.iter().map(|ino| journal.last_change(*ino)).max().unwrap_or(0)).await?;
+        journal.make_recoverable(inodes.iter().map(|ino| journal.last_change(*ino)).max().unwrap_or(0)).await?;
         Ok(reply)
     }
 
