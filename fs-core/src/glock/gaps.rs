@@ -11,7 +11,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 
 use super::Glocks;
-use super::hold::{CONTENDED_FOR, CONTENDED_MAX};
+use super::hold::{BUSY_CHANGES, CONTENDED_FOR, CONTENDED_MAX, MOMENT};
 use crate::types::bounded::BoundedMap;
 
 /// The time in which the kernel passes a lock on, and its next holder sends a request.
@@ -23,6 +23,8 @@ struct Thread {
     replied_at: Duration,
     /// Since its last shipped change.
     longest_gap: Duration,
+    /// Its shipped changes, less those that its gaps have undone.
+    run: u32,
 }
 
 struct Threads {
@@ -51,6 +53,18 @@ impl Threads {
 
     fn take_gap(&mut self, id: u32) -> Duration {
         self.by_id.get_mut(id).map_or(Duration::MAX, |thread| std::mem::take(&mut thread.longest_gap))
+    }
+
+    fn count_change(&mut self, id: u32, write_latency: Duration) -> u32 {
+        // A short gap may be a wait for a CPU, so it undoes less of the run than a program's pause does.
+        let undone = match self.take_gap(id).as_micros() / write_latency.max(MOMENT).as_micros() {
+            0 => 0,
+            1 => BUSY_CHANGES / 4,
+            _ => BUSY_CHANGES,
+        };
+        let Some(thread) = self.by_id.get_mut(id) else { return 0 };
+        thread.run = thread.run.saturating_add(1).saturating_sub(undone.into());
+        thread.run
     }
 }
 
@@ -99,9 +113,10 @@ impl Glocks {
         self.begin_request(thread)
     }
 
-    /// The longest gap of `thread` since this was last called for it.
-    pub(crate) fn take_gap(&self, thread: u32) -> Duration {
-        self.gaps.threads.lock().take_gap(thread)
+    /// Counts a shipped change of `thread`, and returns the length of its run. That belongs to the thread and not to an
+    /// inode, because a program that pauses before it changes one directory is not busy with the next one either.
+    pub(crate) fn count_shipped_change(&self, thread: u32, write_latency: Duration) -> u32 {
+        self.gaps.threads.lock().count_change(thread, write_latency)
     }
 }
 
@@ -123,6 +138,23 @@ mod tests {
         }
         threads.begin(1, second_begins);
         threads.take_gap(1)
+    }
+
+    /// The longest run of a thread that makes `changes` in a row and then has `gap`, on a disk of 4 ms.
+    fn longest_run(changes: usize, gap: Duration) -> u32 {
+        let (mut threads, mut now) = (Gaps::default().threads.into_inner(), Duration::ZERO);
+        let change = |number: usize| {
+            now += if number.is_multiple_of(changes) { gap } else { Duration::ZERO };
+            threads.begin(1, now);
+            threads.end(1, now);
+            threads.count_change(1, 4 * MS)
+        };
+        (0..100).map(change).max().unwrap()
+    }
+
+    #[test]
+    fn only_changes_without_gaps_make_a_run() {
+        assert_eq!([longest_run(1, 3 * MS), longest_run(1, 4 * MS), longest_run(5, 20 * MS)], [100, 0, 4]);
     }
 
     #[test]

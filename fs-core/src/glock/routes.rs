@@ -178,10 +178,10 @@ impl Routes {
 
     /// Records that `server` has executed a change of `ino` for this node, successfully or not. Returns whether a
     /// trial begins.
-    pub(crate) fn note_shipped(&self, ino: InodeNo, server: Server, gap: Duration, write_latency: Duration) -> bool {
+    pub(crate) fn note_shipped(&self, ino: InodeNo, server: Server, thread_run: u32) -> bool {
         let count = |route: &mut Route| {
             route.server = Some(server);
-            route.trials.count_change(gap, write_latency)
+            route.trials.count_change(thread_run)
         };
         self.update(ino, count) == Some(true)
     }

@@ -7,9 +7,7 @@
 //! begins a *trial* after a *run* of shipped changes without [gaps](super::gaps). It takes turns until several
 //! in a row are not busy. Each trial that fails doubles the run that the next one needs.
 
-use std::time::Duration;
-
-use super::hold::{BUSY_CHANGES, MOMENT};
+use super::hold::BUSY_CHANGES;
 
 /// The [slow](TurnResult::Slow) turns in a row after which a node ships. The first turns of a trial get the glocks of
 /// the node's files back, and serve the peers that have not begun their own trial yet.
@@ -48,15 +46,9 @@ impl Trials {
         self.turns_left > 0
     }
 
-    /// Counts a shipped change, whose thread has had `gap` since its last one. Returns whether a trial begins.
-    pub(super) fn count_change(&mut self, gap: Duration, write_latency: Duration) -> bool {
-        // A short gap may be a wait for a CPU, so it undoes less of the run than a program's pause does.
-        let undone = match gap.as_micros() / write_latency.max(MOMENT).as_micros() {
-            0 => 0,
-            1 => BUSY_CHANGES / 4,
-            _ => BUSY_CHANGES,
-        };
-        self.run = (self.run + 1).saturating_sub(undone.into());
+    /// Counts a shipped change by a thread with a run of `thread_run`. Returns whether a trial begins.
+    pub(super) fn count_change(&mut self, thread_run: u32) -> bool {
+        self.run = (self.run + 1).min(thread_run);
         let begins = self.run >= self.run_needed;
         if begins {
             *self = Self { turns_left: SLOW_TURNS_MAX, run: 0, run_needed: RUN_MAX.min(2 * self.run_needed) };
@@ -78,11 +70,9 @@ impl Trials {
 mod tests {
     use super::*;
 
-    const MS: Duration = Duration::from_millis(1);
-
-    /// The changes that a node ships before its next trial, on a disk of 4 ms. `gap` separates its calls.
-    fn shipped(trials: &mut Trials, gap: Duration) -> Option<u32> {
-        (1..10_000).find(|_| trials.count_change(gap, 4 * MS))
+    /// The changes that a node ships before its next trial.
+    fn shipped(trials: &mut Trials, thread_run: u32) -> Option<u32> {
+        (1..10_000).find(|_| trials.count_change(thread_run))
     }
 
     /// The slow turns until the node ships again.
@@ -91,25 +81,25 @@ mod tests {
     }
 
     #[test]
-    fn only_calls_without_gaps_begin_a_trial() {
-        assert_eq!([3 * MS, 4 * MS].map(|gap| shipped(&mut Trials::new(), gap)), [Some(16), None]);
+    fn only_a_thread_with_a_long_run_begins_a_trial() {
+        assert_eq!([16, 15].map(|run| shipped(&mut Trials::new(), run)), [Some(16), None]);
     }
 
     #[test]
     fn each_failed_trial_doubles_the_next_run_and_a_busy_turn_resets_it() {
         let mut trials = Trials::new();
         for run in [16, 32, 64, 128, 256, 512, 1024, 2048, 4096, 4096] {
-            assert_eq!((shipped(&mut trials, MS), slow_turns(&mut trials)), (Some(run), 6));
+            assert_eq!((shipped(&mut trials, u32::MAX), slow_turns(&mut trials)), (Some(run), 6));
         }
         trials.end_turn(TurnResult::Busy);
-        assert_eq!((slow_turns(&mut trials), shipped(&mut trials, MS)), (6, Some(16)));
+        assert_eq!((slow_turns(&mut trials), shipped(&mut trials, u32::MAX)), (6, Some(16)));
     }
 
     #[test]
     fn a_node_that_was_the_server_tries_again_after_the_shortest_run() {
         let mut trials = Trials::new();
-        shipped(&mut trials, MS);
+        shipped(&mut trials, u32::MAX);
         trials.end_turn(TurnResult::Serving);
-        assert_eq!((slow_turns(&mut trials), shipped(&mut trials, MS)), (5, Some(16)));
+        assert_eq!((slow_turns(&mut trials), shipped(&mut trials, u32::MAX)), (5, Some(16)));
     }
 }

@@ -187,9 +187,9 @@ impl Fs {
         outdate_entries().await;
         let Some((reply, server)) = replied? else { return Ok(None) };
         volume.glocks.contention().count_shipped_change();
-        let gap = volume.glocks.take_gap(self.calling_thread());
+        let run = volume.glocks.count_shipped_change(self.calling_thread(), journal.write_latency());
         for ino in inodes {
-            if volume.glocks.routes.note_shipped(*ino, server, gap, journal.write_latency()) {
+            if volume.glocks.routes.note_shipped(*ino, server, run) {
                 volume.glocks.prepare_trial(Name::inode(*ino));
             }
         }
