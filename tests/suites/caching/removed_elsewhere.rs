@@ -5,6 +5,8 @@ use std::fs::{File, Permissions};
 use std::io::{ErrorKind, Read, Seek, SeekFrom, Write};
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
+use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::Ordering::SeqCst;
 use std::thread;
 use std::time::Duration;
 
@@ -226,9 +228,11 @@ fn renames_of_and_between_the_same_directories_do_not_deadlock() {
     for name in ["file", "stays"] {
         std::fs::write(nodes.dir(0).join("two/lower").join(name), name).unwrap();
     }
+    let finished = AtomicUsize::new(0);
     nodes.all(|node, dir| {
         let [one, two] = ["one", "two"].map(|name| dir.join(name));
-        for round in 0..need::amount(1000, 20_000) {
+        // One node alone closes no cycle, and each of its exchanges still waits for both peers.
+        for round in (0..need::amount(1000, 20_000)).take_while(|_| finished.load(SeqCst) < 2) {
             match node {
                 0 => {
                     let between = [two.join("lower/file"), one.join("file"), one.join("lower/file"), two.join("file")];
@@ -239,6 +243,7 @@ fn renames_of_and_between_the_same_directories_do_not_deadlock() {
                 _ => assert!(std::fs::remove_dir(two.join("lower")).is_err()),
             }
         }
+        finished.fetch_add(1, SeqCst);
     });
     nodes.end();
 }

@@ -32,13 +32,17 @@ fn find(nodes: &Mounts, block: &[u8]) -> u64 {
 #[test]
 fn a_bad_sector_fails_only_the_requests_that_need_it() {
     let _watchdog = Watchdog::minutes("bad sectors", 3);
-    let Some(nodes) = Mounts::apart("bad-sector", 2) else { return };
-    let ([ours, theirs], disk) = ([0, 1].map(|node| nodes.dir(node)), nodes.hosts()[0].disk());
+    let Some(mut nodes) = Mounts::apart("bad-sector", 2) else { return };
+    let [ours, theirs] = [0, 1].map(|node| nodes.dir(node));
     let content = data::bytes(1, 0, 64 * BLOCK);
     for name in ["a", "old", "z"] {
         std::fs::write(theirs.join(name), if name == "old" { &content[..] } else { b"fine" }).unwrap();
         File::open(theirs.join(name)).unwrap().sync_all().unwrap();
     }
+    // The node that has changed an inode would send it with the glock.
+    nodes.mounts.pop().unwrap().umount();
+    nodes.mounts.push(nodes.mount(1));
+    let disk = nodes.hosts()[0].disk();
     let (bad, bad_offset) = (&content[20 * BLOCK..21 * BLOCK], 20 * BLOCK as u64);
     let dinode = std::fs::metadata(theirs.join("a")).unwrap().ino() * BLOCK as u64;
     disk.set_bad_sectors(&[find(&nodes, bad), dinode]);

@@ -263,7 +263,8 @@ fn a_new_daemon_joins_and_keeps_its_power_although_its_agent_hangs_or_is_misconf
     let scratch = &machines.scratch;
     let (_, agent) = install_agent(scratch);
     let [_, file] = [0, 1].map(|node| {
-        assert_eq!(machines.mount(node, "lease=2").0, 0);
+        // A daemon that waited 10 s for its first probe would miss this `dead_after`; one on a busy host does not.
+        assert_eq!(machines.mount(node, "lease=2,dead_after=6").0, 0);
         PathBuf::from(parsed(machines.fence(node, "set", &[&agent]))["host_file"].as_str().unwrap())
     });
     let replace_daemon = |name: &str| {

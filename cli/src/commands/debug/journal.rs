@@ -1,4 +1,4 @@
-//! `debug journal`: shows the head of a journal and the log records that recovery would replay.
+//! `debug journal`: shows the head of a journal and the log records from its tail to there.
 
 use std::io::Write;
 use std::ops::Range;

@@ -102,7 +102,7 @@ enum DebugAction {
         #[arg(value_parser = number, required = true, value_name = "N")]
         blocks: Vec<u64>,
     },
-    /// Show a journal's head and the transactions that recovery would replay
+    /// Show a journal's head and the transactions that it commits
     Journal {
         /// Journal number, starting at 0
         #[arg(value_parser = number)]
