@@ -228,7 +228,11 @@ impl Frontend for FuseFrontend {
         // An `O_PATH` descriptor or a bind mount reaches a closed file without passing a directory.
         let cache = Arc::clone(&self.cache);
         self.cache.clock.spawn(async move { cache.invalidate_all_attributes() });
-        self.cache.begin_invalidating_open_files().into_iter().map(|invalidation| Box::new(invalidation) as _).collect()
+        self.cache
+            .begin_invalidating_without_lease()
+            .into_iter()
+            .map(|invalidation| Box::new(invalidation) as _)
+            .collect()
     }
 
     fn drain(&self) -> Done<'_> {

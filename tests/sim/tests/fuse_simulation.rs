@@ -31,6 +31,12 @@ fn a_shipped_lookup_does_not_overtake_the_kernel_of_its_server() {
     }
 }
 
+/// In this seed, a truncation waits for a paused peer and holds back a writeback, while its node invalidates all pages.
+#[test]
+fn a_store_survives_the_invalidation_before_a_possible_eviction() {
+    assert_eq!(run(2_329_198_899, "").violation, None);
+}
+
 /// The two guards prevent the deadlock of a READ's probe with an unlink in the root.
 #[test]
 fn nodes_that_replace_the_same_files_make_progress() {

@@ -94,6 +94,8 @@ struct Usage {
     cached: RangeSuperset,
     /// The range that the kernel is invalidating right now. It is not in `cached`.
     invalidating: Option<Range<u64>>,
+    /// Invalidated pages whose writeback the kernel may still hold back. They count as cached, so the glock covers them.
+    held_back: RangeSuperset,
     /// The ranges of writes that bypass the page cache. No READ of them is admitted: a mapping could dirty a page with
     /// the former data, and its writeback would undo the write.
     excluded: Vec<Range<u64>>,
@@ -270,7 +272,7 @@ impl File {
     pub(super) fn evict(&mut self) {
         self.is_always_open = false;
         if self.has_pages() {
-            self.usage.cached = RangeSuperset::default();
+            (self.usage.cached, self.usage.held_back) = Default::default();
         }
     }
 

@@ -11,10 +11,15 @@ const OVERTAKING_WRITES_MAX: usize = 16;
 
 impl File {
     pub(crate) fn has_pages(&self) -> bool {
-        !self.usage.cached.is_empty() || self.is_notifying()
+        !self.usage.cached.is_empty() || !self.usage.held_back.is_empty() || self.is_notifying()
     }
 
     pub(crate) fn has_cached(&self, range: &Range<u64>) -> bool {
+        self.has_readable(range) || self.usage.held_back.overlaps(range)
+    }
+
+    /// As [`File::has_cached`], without the pages of which only a writeback remains.
+    pub(crate) fn has_readable(&self, range: &Range<u64>) -> bool {
         self.usage.cached.overlaps(range) || self.usage.invalidating.as_ref().is_some_and(|it| overlap(it, range))
     }
 
@@ -64,6 +69,20 @@ impl File {
         self.usage.cached.remove(&part);
         self.usage.invalidating = Some(part.clone());
         Some(part)
+    }
+
+    /// Records that the running notification ends without waiting for a writeback that the kernel may hold back.
+    pub(crate) fn leave_held_back(&mut self) {
+        if let Some(range) = self.usage.invalidating.clone().filter(|_| self.may_hold_back_writeback()) {
+            self.usage.held_back.insert(range);
+        }
+    }
+
+    /// Makes the next notifications include those pages of `range`.
+    pub(crate) fn recall_held_back(&mut self, range: &Range<u64>) {
+        let usage = &mut *self.usage;
+        usage.held_back.within(range).for_each(|part| usage.cached.insert(part));
+        usage.held_back.remove(range);
     }
 
     /// Ends `begin_notification`. Unless `is_done`, it was abandoned, and the kernel may still have the pages.

@@ -129,7 +129,7 @@ impl File {
     /// Whether a READ of `range` must stay parked even if an invalidation waits for it: those pages are being written,
     /// or a freeze has emptied the file's cache.
     fn withholds(&self, range: &Range<u64>, is_frozen: bool) -> bool {
-        let is_emptied = is_frozen && self.has_mappers() && !self.has_pages() && !mutant!(RefillFrozenFile);
+        let is_emptied = is_frozen && self.has_mappers() && !self.has_readable(&ALL) && !mutant!(RefillFrozenFile);
         is_emptied || self.usage.excluded.iter().chain(&self.usage.writing).any(|written| overlap(written, range))
     }
 

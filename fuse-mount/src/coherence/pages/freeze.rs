@@ -53,8 +53,14 @@ impl KernelCache {
 
     async fn invalidate_writable(self: &Arc<Self>, is_selected: fn(&File) -> bool) {
         let nodes = self.table.lock().select_files(is_selected);
-        let invalidations: Vec<PageInvalidation> =
-            nodes.into_iter().map(|node| self.begin_invalidation(node, ALL, true)).collect();
+        // A later invalidation must not wait for the page of a write-through that a freeze has parked.
+        let leaves_held_back = self.table.lock().pages.write_delay.is_none();
+        let begin = |node| {
+            let mut invalidation = self.begin_invalidation(node, ALL, true);
+            invalidation.leaves_held_back = leaves_held_back;
+            invalidation
+        };
+        let invalidations: Vec<PageInvalidation> = nodes.into_iter().map(begin).collect();
         join_all(invalidations.iter().map(PageInvalidation::invalidate_after_reads)).await;
     }
 

@@ -32,6 +32,9 @@ pub struct PageInvalidation {
     /// The requester holds no inode lock, so the invalidation may wait for that lock, and with it for the writeback
     /// that the kernel holds back.
     pub(in super::super) passes_inode_lock: bool,
+    /// The pages must only become inaccessible. The holder of the inode lock may be waiting for a peer or the lease, so
+    /// the writeback that it holds back is left to the next invalidation.
+    pub(super) leaves_held_back: bool,
     /// A reader may hold the partial last page, and the file may grow afterwards.
     pub(in super::super) spares_last_page: bool,
     /// No READ of `range` is admitted.
@@ -40,7 +43,15 @@ pub struct PageInvalidation {
 
 impl PageInvalidation {
     fn has_work(&self, file: &File) -> bool {
-        (file.is_writable() || !self.keeps_readable) && file.has_cached(&self.range)
+        (file.is_writable() || !self.keeps_readable)
+            && if self.leaves_held_back { file.has_readable(&self.range) } else { file.has_cached(&self.range) }
+    }
+
+    fn begin_notification(&self, file: &mut File) -> Option<Range<u64>> {
+        if !self.leaves_held_back {
+            file.recall_held_back(&self.range);
+        }
+        file.begin_notification(&self.range)
     }
 
     /// Returns when the kernel has none of the pages to be invalidated. READs in flight may cache more.
@@ -58,7 +69,7 @@ impl PageInvalidation {
             if self.spares_last_page {
                 self.outlast_zero_pages().await;
             }
-            match cache.with_file(node, |file| file.begin_notification(&self.range)) {
+            match cache.with_file(node, |file| self.begin_notification(file)) {
                 Some(range) => {
                     let mut notification = NotificationGuard { invalidation: self, is_done: false };
                     self.notify(range, &mut stuck_after).await;
@@ -151,6 +162,9 @@ impl PageInvalidation {
         let node = self.node;
         let Some(sent) = kernel.await_writeback(node, range.clone()) else { return };
         sent.await;
+        if self.leaves_held_back {
+            cache.with_file(node, File::leave_held_back);
+        }
         if self.passes_inode_lock && cache.file(node, File::may_hold_back_writeback) && !mutant!(SkipHeldWriteback) {
             // `fs-core` starts invalidations too. The probe may find the inode among the thread's descriptors.
             let requester = Requester::new(fuse::polled::thread(), Intent::default());

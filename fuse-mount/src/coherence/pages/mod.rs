@@ -193,15 +193,24 @@ impl KernelCache {
             range,
             keeps_readable,
             passes_inode_lock: false,
+            leaves_held_back: false,
             spares_last_page: false,
             is_excluding: false,
         }
     }
 
-    /// Begins to invalidate the pages of each open file, because this node has no lease. OPEN waits for the lease.
-    pub(crate) fn begin_invalidating_open_files(self: &Arc<Self>) -> Vec<PageInvalidation> {
+    fn begin_invalidating_open_files(self: &Arc<Self>) -> Vec<PageInvalidation> {
         let nodes = self.table.lock().select_files(File::is_open);
         nodes.into_iter().map(|node| self.begin_invalidation(node, ALL, false)).collect()
+    }
+
+    /// Begins to invalidate the pages of each open file, because this node has no lease. OPEN waits for the lease.
+    pub(crate) fn begin_invalidating_without_lease(self: &Arc<Self>) -> Vec<PageInvalidation> {
+        let mut invalidations = self.begin_invalidating_open_files();
+        for invalidation in &mut invalidations {
+            invalidation.leaves_held_back = true;
+        }
+        invalidations
     }
 
     /// Writes back and invalidates the pages of all open files. They stay uncached until the result is dropped.
