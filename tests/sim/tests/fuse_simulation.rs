@@ -118,6 +118,7 @@ fn scripted_races_detect_their_mutant_on_each_affected_kernel() {
         (Script::SpliceBesideTruncation, "LowerBesideWrite", OLD),
         (Script::SpliceBesideWriteback, "CacheReadWrite,TrustUnsettledZeroes", None),
         (Script::FreezeBesideStore, "WriteAtFreezeBarrier", OLD),
+        (Script::FreezeBesideTruncation, "SkipHeldWriteback", OLD),
         (Script::FreezeBesideRefill, "RefillFrozenFile", OLD),
         (Script::UnlinkBesideProbe, "ProbeLocksRoot", None),
         (Script::WriteBesideStuckProbe, "AwaitOverdueRead", None),

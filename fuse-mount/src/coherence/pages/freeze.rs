@@ -53,11 +53,12 @@ impl KernelCache {
 
     async fn invalidate_writable(self: &Arc<Self>, is_selected: fn(&File) -> bool) {
         let nodes = self.table.lock().select_files(is_selected);
-        // A later invalidation must not wait for the page of a write-through that a freeze has parked.
-        let leaves_held_back = self.table.lock().pages.write_delay.is_none();
+        // A freeze waits for running truncations anyway. It can leave nothing to a later invalidation, which would wait
+        // for the page of a parked write-through.
+        let is_freeze = self.table.lock().pages.write_delay.is_some();
         let begin = |node| {
             let mut invalidation = self.begin_invalidation(node, ALL, true);
-            invalidation.leaves_held_back = leaves_held_back;
+            (invalidation.passes_inode_lock, invalidation.leaves_held_back) = (is_freeze, !is_freeze);
             invalidation
         };
         let invalidations: Vec<PageInvalidation> = nodes.into_iter().map(begin).collect();

@@ -182,6 +182,8 @@ pub enum Script {
     BlackoutWithoutMargin,
     /// A rename succeeds although a peer replaces its file before each attempt.
     RenameOfReplacedFile,
+    /// A freeze keeps a store whose writeback a slow truncation holds back.
+    FreezeBesideTruncation,
 }
 
 impl Script {
@@ -263,6 +265,7 @@ impl Script {
         Self::CreateAcrossDaemons,
         Self::BlackoutWithoutMargin,
         Self::RenameOfReplacedFile,
+        Self::FreezeBesideTruncation,
     ];
 }
 
@@ -379,6 +382,7 @@ async fn play(script: Script, sim: &Arc<Simulation>, setup: &Setup) -> Result<bo
         Script::UnannouncedAppend => watches::unannounced_append(scene).await,
         Script::NoAppend => watches::noappend(scene).await,
         Script::TruncationBesideStore => watches::truncation_beside_store(scene).await,
+        Script::FreezeBesideTruncation => watches::freeze_beside_truncation(scene).await,
         Script::DirectReadBesideWrite => progress::direct_read_beside_write(scene).await,
         Script::GapBesideWrite => sizes::gap_beside_write(scene).await,
         Script::Fsync => failures::fsync(scene).await,

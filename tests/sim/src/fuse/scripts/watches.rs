@@ -1,6 +1,8 @@
 //! The scripts of the rules that keep `i_size` right. They read it as a page fault or splice(2) does, without a
 //! request.
 
+use std::sync::atomic::Ordering;
+
 use fs_core::types::addr::InodeNo;
 use fs_core::types::attr::{Caller, SetAttr, WriteFlags};
 use fuse::Errno;
@@ -179,4 +181,22 @@ pub(super) async fn truncation_beside_store(Scene { sim, local, peer, file, .. }
     tokio::try_join!(truncater.change(&file, size(100)), after(&sim, 10, peer.write(&log, 0, b"peer")))?;
     let found = peer.read(&peer.open(&[b"f0"], O_RDONLY).await?, 0..200).await?;
     Ok(found.starts_with(b"data") && [file.size(), log.inode.size()] == [found.len() as u64; 2])
+}
+
+pub(super) async fn freeze_beside_truncation(Scene { sim, local, fs, peer, file, .. }: Scene) -> Result<bool, Errno> {
+    let (open, remote) = (local.open(&[b"f0"], O_RDWR).await?, peer.open(&[b"f0"], O_RDONLY).await?);
+    let mapping = local.map(&open).await?;
+    local.store(&mapping, 0, b"data").await?;
+    // The truncation waits for the peer to lower its `i_size`.
+    peer.kernel.call_delay.store(200 * MS, Ordering::Relaxed);
+    let freeze = async {
+        // An invalidation waits for a writeback that it has started, but not for one that is already held back.
+        after(&sim, 20, local.kernel.begin_writeback(&file, 0..u64::MAX)).await;
+        after(&sim, 20, fs.freeze()).await?;
+        sim.sleep(100 * MS).await;
+        fs.thaw();
+        Ok(())
+    };
+    tokio::try_join!(local.change(&file, size(100)), freeze)?;
+    Ok(local.sync(&open, true).await.is_ok() && peer.read(&remote, 0..4).await? == b"data")
 }
