@@ -47,9 +47,7 @@ impl Coherence {
     /// Invalidates the pages that the kernel may have from an earlier daemon, unless this daemon counts the file as
     /// open.
     pub(super) async fn drop_inherited_pages(&self, node: FuseNodeId) {
-        let is_inherited =
-            |cache: &KernelCache| cache.ledger.get().is_some_and(|it| it.get(HeaderField::Incarnation) > 0);
-        let cache = self.shared().filter(|cache| is_inherited(cache) && !cache.is_open(node));
+        let cache = self.shared().filter(|cache| cache.has_predecessor() && !cache.is_open(node));
         if let Some((cache, kernel)) = cache.zip(self.kernel.get()) {
             cache.while_serving(kernel.invalidate_pages(node, ALL)).await;
         }
@@ -99,6 +97,11 @@ impl Coherence {
 }
 
 impl KernelCache {
+    /// Whether an earlier daemon has served this connection.
+    pub(super) fn has_predecessor(&self) -> bool {
+        self.ledger.get().is_some_and(|it| it.get(HeaderField::Incarnation) > 0)
+    }
+
     /// Awaits a call into the kernel that can block on a FUSE request. Returns `None` once the connection is handed
     /// over: that request is then left to the next daemon, which starts only after this one has exited. This daemon
     /// sends no more replies, and the guardian invalidates the caches.

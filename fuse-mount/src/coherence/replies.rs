@@ -35,7 +35,7 @@ impl KernelCache {
                 if !is_lookup {
                     let mut table = self.table.lock();
                     table.adopt_dentries(node, self.now());
-                    table.note_walk(requester.thread);
+                    table.note_walk(requester.thread, self.now());
                 }
                 self.directory_barrier(requester, fs, (node, attr), ticket, is_lookup).await.map_err(Errno::from)
             }
@@ -145,6 +145,7 @@ impl Coherence {
             }
             Some(_) => {}
             None => {
+                cache.confirm_locations(requester.thread).await;
                 cache.yield_to_invalidation(node).await;
                 cache.watch_unless_held(node, || self.fs.holds_glock(ino)).await?;
             }
@@ -203,6 +204,9 @@ impl Coherence {
         let Some(cache) = self.shared() else {
             return Ok(LookupResult::Entry(self.entry(requester, attr, ticket, FOREVER)));
         };
+        if attr.kind == FileKind::Directory {
+            cache.doubt_location(requester, name, self.node_of(attr.ino)).await;
+        }
         let decision = cache.decide_lookup(requester, name, &attr, began).await;
         if matches!(decision, LookupDecision::Repeat | LookupDecision::Hide) {
             self.fs.forget(attr.ino, 1);

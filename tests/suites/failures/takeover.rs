@@ -3,6 +3,7 @@
 
 use std::fs::{self, File};
 use std::io::{BufRead, BufReader, Write};
+use std::os::fd::AsRawFd;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
@@ -135,6 +136,27 @@ fn a_cached_symlink_is_followed_after_a_restart_and_after_a_crash() {
         assert_eq!(rustix::fs::readlinkat(link, "", []).unwrap().as_bytes(), b"file");
         assert_eq!(fs::read(pair.node.path(name)).unwrap(), b"text");
     }
+    pair.end();
+}
+
+#[test]
+fn a_directory_that_a_peer_has_moved_while_no_daemon_ran_can_be_renamed() {
+    let pair = Pair::new("takeover-moved");
+    for dir in ["a", "b", "c", "a/idle", "a/open", "a/unmoved"] {
+        fs::create_dir(pair.node.path(dir)).unwrap();
+    }
+    let open = File::open(pair.node.path("a/open")).unwrap();
+    open.sync_all().unwrap();
+    let mv = |root: &Path, from: &str, to: &str, name: &str| {
+        fs::rename(root.join(from).join(name), root.join(to).join(name)).unwrap();
+    };
+    pair.without_daemon(|| ["idle", "open"].into_iter().for_each(|name| mv(&pair.peer.path(""), "a", "b", name)));
+    for (from, name) in [("b", "idle"), ("b", "open"), ("a", "unmoved")] {
+        mv(pair.node.dir(), from, "c", name);
+    }
+    assert_eq!(names(&pair.peer.path("c")), ["idle", "open", "unmoved"]);
+    assert_eq!(fs::read_link(format!("/proc/self/fd/{}", open.as_raw_fd())).unwrap(), pair.node.path("c/open"));
+    drop(open);
     pair.end();
 }
 

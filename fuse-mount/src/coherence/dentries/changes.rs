@@ -34,7 +34,8 @@ impl CacheTable {
         now: CacheTime,
     ) -> Option<Ticket> {
         let ticket = self.tick();
-        self.end_lookups(thread);
+        // The thread's next lookup of a file belongs to another system call.
+        self.dentries.lookups.clear(thread, now);
         for entry in entries.iter_mut() {
             let directory = self.track_directory(entry.parent);
             entry.record = directory.records.remove(entry.name).filter(|record| record.is_live(now));

@@ -4,7 +4,7 @@
 //! dentry, but fails with ESTALE if a local rename holds the rename lock. So after a peer has moved a directory, the
 //! daemon invalidates the old location before it reports the new one.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 
 use fuse::FuseNodeId;
 
@@ -17,6 +17,9 @@ pub(super) struct Locations {
     by_directory: HashMap<FuseNodeId, Location>,
     /// The directory that was last reported at each location.
     by_location: HashMap<Location, FuseNodeId>,
+    /// The directories whose dentry the kernel may have failed to move, with the renaming thread that found each, and
+    /// where.
+    pub(super) unconfirmed: BTreeMap<FuseNodeId, (u32, Location)>,
 }
 
 impl Locations {
@@ -76,6 +79,7 @@ impl Locations {
 
     /// Removes `node`, whose last reference the kernel has dropped or is about to drop. Returns its location.
     pub(super) fn forget(&mut self, node: FuseNodeId) -> Option<Location> {
+        self.unconfirmed.remove(&node);
         let location =
             self.by_directory.remove(&node).filter(|location| self.by_location.get(location) == Some(&node))?;
         self.by_location.remove(&location);

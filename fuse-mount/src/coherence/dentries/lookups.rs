@@ -18,9 +18,9 @@ const SWEEP_EVERY: usize = 4096;
 /// again, as it does after a failed revalidation.
 #[derive(Debug, Default)]
 pub(super) struct Lookups {
-    pub(super) by_thread: HashMap<u32, (Lookup, Option<Lookup>)>,
-    /// The threads that have begun no path walk since the daemon refused their lookup, with its directory and time.
-    pub(super) failed: HashMap<u32, (FuseNodeId, CacheTime)>,
+    by_thread: HashMap<u32, (Lookup, Option<Lookup>)>,
+    /// The threads that have begun no path walk since a lookup that may have failed, with its directory and time.
+    failed: HashMap<u32, (FuseNodeId, CacheTime)>,
     pub(super) hasher: RandomState,
 }
 
@@ -45,6 +45,12 @@ impl Lookups {
         if last.name_hash == self.hasher.hash_one(name) && !mutant!(ForgetOldName) { *earlier } else { Some(*last) }
     }
 
+    /// Denies the attributes of `directory` a timeout until `thread` has sent a GETATTR.
+    pub(super) fn require_walk(&mut self, thread: u32, directory: FuseNodeId, now: CacheTime) {
+        self.failed.retain(|_, (_, at)| now < *at + CONTENDED);
+        self.failed.insert(thread, (directory, now));
+    }
+
     pub(super) fn awaits_walk(&self, directory: FuseNodeId, now: CacheTime) -> bool {
         self.failed.values().any(|(node, at)| *node == directory && now < *at + CONTENDED)
     }
@@ -52,14 +58,23 @@ impl Lookups {
     /// Records that `thread` has sent a GETATTR for a directory, so it is walking a path. A rename walks both paths
     /// before it looks up its two names. During or just after a repetition, the last lookup was therefore not that of
     /// the old name, and the next lookup does not replace it.
-    pub(super) fn note_walk(&mut self, thread: u32) {
+    pub(super) fn note_walk(&mut self, thread: u32, now: CacheTime) {
         self.failed.remove(&thread);
+        if !self.by_thread.contains_key(&thread) {
+            self.clear(thread, now);
+        }
         if let Some((last, earlier)) = self.by_thread.get_mut(&thread)
             && (last.repeats_left > 0 || earlier.is_some_and(|it| it.repeats_left > 0))
         {
             last.node = FuseNodeId(0);
             *earlier = Some(*last);
         }
+    }
+
+    /// Records that `thread` holds no result of a lookup. A thread without a record may hold one from an earlier daemon.
+    pub(super) fn clear(&mut self, thread: u32, now: CacheTime) {
+        let nothing = Lookup { node: FuseNodeId(0), name_hash: 0, at: now, repeats_left: 0, is_rename: false };
+        self.record(thread, nothing, None);
     }
 
     pub(super) fn record(&mut self, thread: u32, lookup: Lookup, earlier: Option<Lookup>) {

@@ -85,8 +85,7 @@ impl CacheTable {
             _ => (LookupDecision::Show, node, 0),
         };
         if matches!(decision, LookupDecision::Repeat | LookupDecision::Hide) {
-            self.dentries.lookups.failed.retain(|_, (_, at)| now < *at + CONTENDED);
-            self.dentries.lookups.failed.insert(thread, (name.0, now));
+            self.dentries.lookups.require_walk(thread, name.0, now);
         }
         let name = self.dentries.lookups.hasher.hash_one(name);
         let lookup = Lookup { node, name_hash: name, at: now, repeats_left, is_rename: is_rename == Some(true) };
@@ -95,8 +94,8 @@ impl CacheTable {
     }
 
     /// See [`Lookups::note_walk`](super::lookups::Lookups::note_walk).
-    pub(in super::super) fn note_walk(&mut self, thread: u32) {
-        self.dentries.lookups.note_walk(thread);
+    pub(in super::super) fn note_walk(&mut self, thread: u32, now: CacheTime) {
+        self.dentries.lookups.note_walk(thread, now);
     }
 
     /// Whether a directory that a peer may have changed has another dentry of `node` with a timeout.
@@ -153,12 +152,6 @@ impl CacheTable {
             let lookup = Lookup { node: FuseNodeId(0), name_hash: name, at: now, repeats_left: 0, is_rename: false };
             self.dentries.lookups.record(thread, lookup, Some(earlier));
         }
-    }
-
-    /// Drops the lookups of `thread`. It has begun a change, so its next lookup of a file belongs to another system
-    /// call.
-    pub(super) fn end_lookups(&mut self, thread: u32) {
-        self.dentries.lookups.by_thread.remove(&thread);
     }
 }
 

@@ -238,9 +238,9 @@ impl simulation::Kernel for Connection {
         }))
     }
 
-    /// The programs rename no directories.
+    /// The programs rename no directories, so there is no dentry to move.
     fn look_up(&self, _: (FuseNodeId, u64, u64), _: Vec<u8>) -> KernelCall<bool> {
-        unreachable!("a directory has moved")
+        Box::pin(std::future::ready(true))
     }
 
     /// A thread that has applied its reply shows the state that proves the least, or sleeps interruptibly.
