@@ -19,7 +19,7 @@ use crate::waiting::explain_waits;
 /// Show the number of journals, or add journals
 ///
 /// Each node that mounts the volume needs one journal. On a shared mount, a journal is added automatically when a
-/// joining node finds none free.
+/// joining node finds none free. Adding one needs free space of twice its size, so that it cannot fill the volume.
 #[derive(Debug, Args)]
 pub(crate) struct JournalsCommand {
     /// Mount point or device

@@ -287,7 +287,8 @@ def fence_test(it):
 
 @incident
 def administration(it):
-    it.site.disk.grow(it.site.journal_mib + 64)
+    # lunfs adds a journal only if as much space remains free, and the jobs may have used up the rest.
+    it.site.disk.grow(2 * it.site.journal_mib + 32)
     for machine in it.site.machines:
         it.command("losetup --set-capacity /dev/sdb", machine)
     commands = ["grow $M && lunfs journals $M add 1", "label $M site", "key rotate $M", "scrub $M", "df $M", "locks $M"]
